@@ -9,7 +9,7 @@ use stack_model::{NodeId, Phase, Readiness, ServiceKey, ServiceName, Slot, Stack
 
 use super::mounts::{accesses, has, host_paths, is_host_path, is_shipped, is_unwritten, services, spec, versions};
 use super::record::{CopyState, KeptReason, Usage, Volume, VolumeCopy, VolumeKind};
-use super::{anonymous, apart, is_alone, location, templates};
+use super::{anonymous, apart, is_alone, templates, tracking};
 use crate::schedule::matches_constraints;
 use crate::state::{Service, State};
 use crate::volumes::{inventory, standby};
@@ -63,7 +63,7 @@ pub(super) fn in_use(state: &State, name: &str, users: &[User<'_>]) -> BTreeSet<
         nodes.insert(first.unwrap_or_else(|| if is_shared { volume.first_node() } else { volume.last() }));
         let replicas = service.spec.mode.slots().filter(|_| is_shared).unwrap_or(0);
         let node =
-            |replica| location::node_of_slot(state, volume, key, replica).or_else(|| volume.node_of_replica(replica));
+            |replica| tracking::node_of_slot(state, volume, key, replica).or_else(|| volume.node_of_replica(replica));
         nodes.extend((2..=replicas).filter_map(node));
     }
     nodes

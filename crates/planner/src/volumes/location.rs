@@ -14,7 +14,7 @@ use super::{anonymous, carrying, copies, tracking};
 use crate::names::node_name;
 use crate::state::{Service, State};
 use crate::volumes::{inventory, standby};
-use crate::{partners, renames, schedule};
+use crate::{partners, schedule};
 
 /// How firmly data holds its tasks, the firmest first. Only a volume holds them while its node is down.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -316,17 +316,6 @@ pub(crate) fn unrecorded<'a>(
     found
 }
 
-/// The node on which a replica last ran with a volume, also under a former name of its service.
-pub(super) fn node_of_slot(state: &State, volume: &Volume, key: &ServiceKey, replica: u32) -> Option<NodeId> {
-    let own = volume.users_of_replica(replica).find(|(user, _)| *user == key).map(|(_, node)| node);
-    own.or_else(|| {
-        let former = volume.users_of_replica(replica).filter_map(|(user, node)| {
-            renames::likeness(state, user, key).map(|likeness| (likeness.differences, likeness.age, node))
-        });
-        former.min().map(|(.., node)| node)
-    })
-}
-
 /// The node that a slot returns to if it is not [`bound`].
 pub(crate) fn preferred(state: &State, key: &ServiceKey, service: &Service, slot: Slot) -> Option<NodeId> {
     let Slot::Replica(replica) = slot else { return None };
@@ -334,7 +323,7 @@ pub(crate) fn preferred(state: &State, key: &ServiceKey, service: &Service, slot
         accesses(&service.task_spec, slot).filter(|one| one.volume.is_some() || one.writes).collect();
     mounted.sort_by_key(|access| (access.volume.is_none(), !access.writes));
     let volumes = mounted.iter().filter_map(|access| Some(record(state, key, &access.name)?.1));
-    let own = volumes.clone().filter_map(|volume| node_of_slot(state, volume, key, replica));
+    let own = volumes.clone().filter_map(|volume| tracking::node_of_slot(state, volume, key, replica));
     let any = volumes
         .filter_map(|volume| volume.node_of_replica(replica).or_else(|| is_alone(service).then(|| volume.last())));
     let recorded = own.chain(any).find(|node| state.nodes.contains_key(node));

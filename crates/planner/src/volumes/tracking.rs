@@ -102,6 +102,7 @@ fn note_volume(state: &mut State, task: &Task, name: &str) {
     {
         copy.outdated &= claim.rejects(name, &copy.identity);
     }
+    let former = former_names(state, task, name, replica);
     // The slot of a removed service may be that of another user under its former name.
     let may_return = |other: &&ServiceKey| {
         let mut users = state.services_of(&other.stack).filter(|(key, user)| **key != task.service && !user.removing);
@@ -110,13 +111,37 @@ fn note_volume(state: &mut State, task: &Task, name: &str) {
     };
     let others = (replica > 1 && state.controllers_support(PROTOCOL_0_4)).then(|| {
         let users = state.volumes.get(name).into_iter().flat_map(|volume| volume.users_of_replica(replica));
-        users.map(|(key, _)| key).filter(may_return).cloned().collect()
+        users.map(|(key, _)| key).filter(|key| may_return(key) && !former.contains(key)).cloned().collect()
     });
     let volume = state.volumes.entry(name.to_owned()).or_insert_with(|| Volume::new(task.node));
     volume.mount(task.node, &task.service, replica);
     if let Some(others) = others {
         volume.assign(&task.service, replica, &others);
+    } else {
+        former.iter().for_each(|key| volume.mount(task.node, key, replica));
     }
+}
+
+/// The former names of one of several replicas, if it has left their copy. A rollback to one of them must not return to that.
+fn former_names(state: &State, task: &Task, name: &str, replica: u32) -> Vec<ServiceKey> {
+    let is_free = state.services.get(&task.service).is_some_and(|service| !is_alone(service));
+    let Some(volume) = state.volumes.get(name).filter(|_| is_free && state.controllers_support(PROTOCOL_0_4)) else {
+        return Vec::new();
+    };
+    let left = node_of_slot(state, volume, &task.service, replica).filter(|node| *node != task.node);
+    let there = volume.users_of_replica(replica).filter(|(_, node)| Some(*node) == left).map(|(key, _)| key);
+    there.filter(|old| renames::likeness(state, old, &task.service).is_some()).cloned().collect()
+}
+
+/// The node on which a replica last ran with a volume, also under a former name of its service.
+pub(super) fn node_of_slot(state: &State, volume: &Volume, key: &ServiceKey, replica: u32) -> Option<NodeId> {
+    let own = volume.users_of_replica(replica).find(|(user, _)| *user == key).map(|(_, node)| node);
+    own.or_else(|| {
+        let former = volume.users_of_replica(replica).filter_map(|(user, node)| {
+            renames::likeness(state, user, key).map(|likeness| (likeness.differences, likeness.age, node))
+        });
+        former.min().map(|(.., node)| node)
+    })
 }
 
 /// The [`exclusive`] volumes of a slot and its sidecars that have data, each with its node.

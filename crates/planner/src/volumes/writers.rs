@@ -32,6 +32,19 @@ fn waits_for(state: &State, key: &ServiceKey, awaited: &ServiceKey) -> bool {
     seen.contains(awaited)
 }
 
+/// Whether a service had the same mounts under its former name, or in its former mode.
+fn succeeds_writer(state: &State, key: &ServiceKey, storage: &Access<'_>) -> bool {
+    let has_changed_mode = || {
+        let stack = state.stacks.get(&key.stack)?;
+        let before = stack.versions.iter().rev().find_map(|version| version.spec.as_deref())?;
+        let (was, now) = (before.services.get(&key.service)?, stack.spec.services.get(&key.service)?);
+        Some(was.mode.slots().is_some() != now.mode.slots().is_some() && was.container.mounts == now.container.mounts)
+    };
+    let mut users = state.volumes.get(storage.name.as_ref()).into_iter().flat_map(Volume::services);
+    has_changed_mode() == Some(true)
+        || users.any(|old| renames::likeness(state, old, key).is_some_and(|was| was.age == 0 && was.has_same_mounts))
+}
+
 /// Why a slot's new task cannot start on a node yet.
 pub(crate) fn handover(state: &State, member: Member<'_>, slot: Slot, node: NodeId) -> Option<String> {
     handover_from(state, member, (slot, node), |_| true)
@@ -55,12 +68,8 @@ fn handover_from(
     let previous = started.max_by_key(|task| task.revision);
     let runs_once = state.stacks.get(&key.stack).is_some_and(|stack| stack.spec.runs_once(&key.service));
     accesses(&service.task_spec, slot).filter(|access| access.writes).find_map(|storage| {
-        let wrote_under_former_name = || {
-            let mut users = state.volumes.get(storage.name.as_ref()).into_iter().flat_map(Volume::services);
-            users.any(|old| renames::likeness(state, old, key).is_some_and(|was| was.age == 0 && was.has_same_mounts))
-        };
-        let is_newcomer =
-            !previous.map_or_else(wrote_under_former_name, |task| writes(&task.spec, task.slot, &storage));
+        let is_newcomer = !previous
+            .map_or_else(|| succeeds_writer(state, key, &storage), |task| writes(&task.spec, task.slot, &storage));
         let is_leaving = |task: &&Task| {
             let Some(other) = state.services.get(&task.service) else { return true };
             if other.removing {

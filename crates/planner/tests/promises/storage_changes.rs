@@ -6,7 +6,7 @@ use proptest::prelude::*;
 use stack_model::{Availability, NodeId, Readiness, Slot, StackSpec, Task};
 use stack_planner::Command;
 use stack_planner::volumes::moves::{Transfer, VolumeChange};
-use stack_planner::volumes::{carrying, conflicts, copies, writers};
+use stack_planner::volumes::{apart, carrying, conflicts, copies, writers};
 use stack_testkit::cluster::node;
 
 use crate::disks::{Hosts, mounts};
@@ -168,7 +168,7 @@ fn visible(hosts: &Hosts, tasks: &[Task]) -> BTreeMap<(char, String), BTreeSet<u
     all
 }
 
-/// Unless `keeps_all`, one of several replicas may leave a copy that is then reported, or that another service still mounts.
+/// Unless `keeps_all`, one of several replicas may leave a copy that is then reported, or that another service mounts or waits for.
 fn violation(before: &Hosts, after: &Hosts, keeps_all: bool) -> Option<String> {
     let (mut old, new, state) = (before.running(), after.running(), &after.cluster.state);
     if let Some(task) = old.iter().find(|task| new.iter().all(|other| role(other) != role(task))) {
@@ -190,7 +190,11 @@ fn violation(before: &Hosts, after: &Hosts, keeps_all: bool) -> Option<String> {
         let is_single = |tasks: &[Task]| tasks.iter().filter(|task| role(task) == *owner).count() == 1;
         let is_reported = copies::stranded(state).any(|found| found.name == name && found.nodes.contains(&hidden));
         let is_used = new.iter().any(|task| task.node == hidden && mounts(task).any(|(other, _)| other == *name));
-        let is_excused = !(keeps_all || (is_single(&old) && is_single(&new))) && (is_reported || is_used);
+        let is_awaited = state
+            .services
+            .iter()
+            .any(|(key, service)| service.unplaced.is_some() && apart::own_copy(state, name, key) == Some(hidden));
+        let is_excused = !(keeps_all || (is_single(&old) && is_single(&new))) && (is_reported || is_used || is_awaited);
         (!is_excused).then(|| format!("{owner} has left its rows of {name}"))
     })
 }
@@ -256,6 +260,16 @@ fn no_service_stops_for_a_writer_whose_update_waits() {
     holds(&users, &[Step::Remount(2, &["y"]), Step::Rename(2)]);
     let steps = [Step::Reshape(1, Pinned(2)), Step::Remount(1, &["x:ro"]), Step::Remount(0, &["x"])];
     holds(&[(Single, false, &["x:ro"]), (Single, false, &["x"])], &steps);
+    let users: [User; 3] = [(Single, false, &["y"]), (Single, false, &["x"]), (Global, false, &["x"])];
+    holds(&users, &[Step::Remount(1, &["x:ro", "y:ro"]), Step::Reshape(2, Pinned(2))]);
+}
+
+#[test]
+fn a_former_name_does_not_return_to_a_copy_that_its_replica_has_left() {
+    for fault in [Fault::Paused(1), Fault::Down(1), Fault::Down(2)] {
+        let steps = [(Step::Rename(1), fault), (Step::Undo, Fault::None), (Step::Rename(1), Fault::None)];
+        assert_eq!(check(&[(Replicas, false, &["y"])], &steps), None);
+    }
 }
 
 #[test]
