@@ -214,3 +214,37 @@ fn a_drain_does_not_hide_a_first_write_on_a_partitioned_host() {
     status(&format!("stack volume restore shop_data FILE --node {}", other_worker(&host)));
     cluster.down();
 }
+
+#[test]
+fn a_restore_starts_a_service_that_has_failed_and_answers_for_it() {
+    let cluster = crate::cluster(1, 1, &[]);
+    let keys = "volumes: ['rows:/data'], deploy: {}, restart: 'no', \
+                command: [sh, -c, 'until test -e /data/bad; do sleep 0.1; done; exit 1']";
+    let file = crate::storage::project(&cluster, &[("db", keys)]);
+    let target = cluster.scratch().join("backups");
+    let schedule = format!("rows: {{x-stack-backup: {{schedule: '0 3 29 2 *', to: {}}}}}", target.display());
+    std::fs::write(&file, std::fs::read_to_string(&file).unwrap().replace("rows: {}", &schedule)).unwrap();
+    must(&cluster, &["deploy", &file, "--stable", "0s"]);
+    shell(&cluster, "shop/db", "echo 1 >/data/rows");
+    let archive = cluster.scratch().join("rows.tar").display().to_string();
+    must(&cluster, &["volume", "backup", "shop_rows", &archive]);
+    must(&cluster, &["backup", "run", "shop_rows"]);
+    let damage = || {
+        std::fs::write(cluster.host_directory("node1").join("state/volumes/shop_rows/_data/bad"), "").unwrap();
+        cluster.wait("the failure", || {
+            let tasks = text(&cluster.stack(&["ps", "shop"]));
+            (tasks.contains("failed") && !tasks.contains("running")).then_some(()).ok_or(tasks)
+        });
+    };
+    damage();
+    must(&cluster, &["backup", "restore", "shop_rows"]);
+    assert_eq!(shell(&cluster, "shop/db", "ls /data"), "rows");
+    damage();
+    must(&cluster, &["backup", "run", "shop_rows"]);
+    let output = cluster.stack(&["backup", "restore", "shop_rows"]);
+    assert_eq!(output.status.code(), Some(4), "{}", text(&output));
+    must(&cluster, &["volume", "restore", "shop_rows", &archive]);
+    must(&cluster, &["start", "shop"]);
+    assert_eq!(shell(&cluster, "shop/db", "ls /data"), "rows");
+    cluster.down();
+}

@@ -143,7 +143,7 @@ pub(super) async fn restore_archive(
     archive: Archive,
 ) -> Result<(), Failure> {
     let with = |failure: Failure, data: String| Failure { message: format!("{}; {data}", failure.message), ..failure };
-    let before = Snapshot::take(client, name).await?;
+    let mut before = Snapshot::take(client, name).await?;
     let restored = upload(client, (routes::RESTORE_VOLUME, &[name]), Some(query), archive).await;
     let restored = restored.map_err(|error| match error {
         UploadError::Rejected(failure) => failure,
@@ -155,6 +155,7 @@ pub(super) async fn restore_archive(
     })?;
     print_restored(name, &restored);
     super::volume_tasks::warn_of_unreached(client, name).await?;
+    before.restarted = restored.restarted;
     if restored.apart.is_empty() {
         before.wait_for_tasks(client, &restored.node, TaskTimeouts::DEFAULT).await?;
     }

@@ -50,6 +50,8 @@ pub struct Snapshot {
     name: String,
     volumes: Vec<VolumeView>,
     tasks: BTreeMap<StackName, Vec<TaskView>>,
+    /// The services that the command has stopped and started, whether or not they were working.
+    pub restarted: Vec<ServiceKey>,
 }
 
 impl Snapshot {
@@ -60,7 +62,7 @@ impl Snapshot {
         for stack in services.map(|key| &key.stack).collect::<BTreeSet<_>>() {
             tasks.insert(stack.clone(), tasks_of(client, stack).await?);
         }
-        Ok(Self { name: name.to_owned(), volumes, tasks })
+        Ok(Self { name: name.to_owned(), volumes, tasks, restarted: Vec::new() })
     }
 
     pub fn stacks(&self) -> impl Iterator<Item = &StackName> {
@@ -111,7 +113,13 @@ impl Snapshot {
     ) -> Result<(), Failure> {
         let TaskTimeouts { timeout, stable } = task_timeouts;
         let volumes: Vec<VolumeView> = client.invoke(routes::VOLUMES, &[], QUICK).await?;
-        let affected = self.affected(&volumes, node);
+        let mut affected = self.affected(&volumes, node);
+        // One that was broken before may need the restore of its next volume.
+        let broken = self.restarted.iter().filter(|key| affected.insert(key));
+        let next_volume = |key| {
+            volumes.iter().find(|one| one.name != self.name && one.anonymous.is_none() && one.services.contains(key))
+        };
+        let incomplete: BTreeMap<_, _> = broken.filter_map(|key| Some((key, &next_volume(key)?.name))).collect();
         if affected.is_empty() {
             return Ok(());
         }
@@ -128,9 +136,10 @@ impl Snapshot {
         };
         // The health of a service may depend on the next volume that the operator recovers.
         let lost = volumes.iter().find(is_lost);
-        let timeouts = Timeouts::new(lost.map_or(timeout, |_| timeout.min(PARTIAL_TIMEOUT)));
         let waits = affected.into_iter().filter_map(|key| {
             let before = self.tasks.get(&key.stack)?;
+            let is_partial = lost.is_some() || incomplete.contains_key(key);
+            let timeouts = Timeouts::new(if is_partial { timeout.min(PARTIAL_TIMEOUT) } else { timeout });
             Some(async move { (key, wait_for_service(client, key, before, (timeouts, stable)).await) })
         });
         for (key, result) in futures::future::join_all(waits).await {
@@ -138,6 +147,9 @@ impl Snapshot {
                 (Ending::Running, _) => {}
                 (Ending::Unready(reason), Some(VolumeView { name, .. })) => {
                     output::warning(&format!("{reason}. It may need volume {name}, whose host is down"));
+                }
+                (Ending::Unready(reason) | Ending::NotStarted(reason), _) if let Some(name) = incomplete.get(key) => {
+                    output::warning(&format!("{reason}. It may also need a restore of volume {name}"));
                 }
                 (Ending::Unready(reason) | Ending::NotStarted(reason), _) => {
                     let now = volumes.iter().find(|volume| volume.name == self.name);

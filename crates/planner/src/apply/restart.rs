@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use stack_model::node::PROTOCOL_0_4;
-use stack_model::{RequestId, ServiceKey, StackName, Task};
+use stack_model::{DesiredState, Phase, RequestId, ServiceKey, StackName, Task};
 
 use crate::apply::{Applied, changed, restart_dependents, unchanged};
 use crate::partners;
@@ -85,6 +85,7 @@ pub(crate) fn set_stopped(
     };
     let mut any = false;
     for key in services {
+        any |= dismiss_failed_tasks(state, key);
         if let Some(service) = state.services.get_mut(key).filter(changes) {
             (service.stopped, service.stop_is_temporary) = (stopped, stopped && temporary);
             service.request = request.cloned();
@@ -93,6 +94,22 @@ pub(crate) fn set_stopped(
         }
     }
     Ok(if any { changed(state) } else { unchanged(state) })
+}
+
+/// A task that has exhausted its restart policy would keep its slot empty after the start. Returns whether there was one.
+fn dismiss_failed_tasks(state: &mut State, key: &ServiceKey) -> bool {
+    let is_server = state.services.get(key).is_some_and(|service| !service.spec.mode.is_job());
+    let has_failed = |task: &&Task| {
+        task.desired == DesiredState::Running
+            && matches!(task.status.phase, Phase::Failed | Phase::Rejected)
+            && !state.tasks_in(key, task.slot).any(Task::is_active)
+    };
+    let own = state.tasks_of(key).filter(|_| is_server && state.controllers_support(PROTOCOL_0_4));
+    let failed: Vec<_> = own.filter(has_failed).map(|task| task.id).collect();
+    for id in &failed {
+        state.tasks.get_mut(id).into_iter().for_each(|task| task.desired = DesiredState::Stopped);
+    }
+    !failed.is_empty()
 }
 
 fn check(state: &State, services: &BTreeSet<ServiceKey>) -> Result<(), Rejected> {

@@ -218,9 +218,11 @@ fn target(
         let is_taken = |name: &String| {
             let record = state.volumes.get(name);
             let is_leftover = record.is_some_and(|volume| volume.outdated_on(*node).is_some());
-            let is_recorded = record.is_some_and(|volume| volume.is_on(*node));
+            let is_recorded = || {
+                record.is_some_and(|volume| volume.is_on(*node)) || copies::irreplaceable(state, name).contains(node)
+            };
             let has_data = inventory::reported(state, name, *node)
-                .is_some_and(|copy| (copy.identity.generation > 0 || is_recorded) && !copy.outdated);
+                .is_some_and(|copy| (copy.identity.generation > 0 || is_recorded()) && !copy.outdated);
             let is_anonymous = record.is_some_and(|volume| volume.anonymous().is_some());
             (has_data && !is_leftover && !inventory::is_empty(state, name, *node))
                 || (is_anonymous && !state.supports(*node, PROTOCOL_0_4))
