@@ -248,3 +248,40 @@ fn a_removed_volume_returns_from_a_manual_backup() {
     assert_eq!(shell(&cluster, "shop/db", "cat /data/rows"), "precious");
     cluster.down();
 }
+
+#[test]
+fn a_move_and_backups_with_commands_wait_for_each_other() {
+    let cluster = cluster(3, 1, &[]);
+    let hooks = "before: [{command: [sh, -c, 'mkdir /data/locked && until test -e /data/go; do sleep 0.1; done']}], \
+                 after: [{command: [rmdir, /data/locked]}]";
+    deploy_with_backups(&cluster, "", hooks);
+    let host = host_of(&cluster, "shop/db");
+    let data = cluster.host_directory(&host).join("state/volumes/shop_rows/_data");
+    let first = spawn(&cluster, &["backup", "run", "shop_rows"]);
+    cluster.wait("`before`", || fs::metadata(data.join("locked")));
+    must(&cluster, &["volume", "move", "shop_rows", "--detach"]);
+    let second = spawn(&cluster, &["backup", "run", "shop_rows"]);
+    // A move that did not wait would end this command.
+    shell(&cluster, "shop/db", "sleep 3");
+    fs::write(data.join("go"), "").unwrap();
+    for output in [first, second].map(|backup| backup.wait_with_output().unwrap()) {
+        assert!(output.status.success(), "{}", text(&output));
+    }
+    assert_eq!(host_of(&cluster, "shop/db"), other_worker(&host));
+    assert_eq!(shell(&cluster, "shop/db", "ls /data"), "go");
+    cluster.down();
+}
+
+#[test]
+fn a_backup_is_recorded_after_the_end_of_its_client() {
+    let cluster = cluster(2, 1, &[]);
+    let hooks =
+        "before: [{command: [sh, -c, 'touch /data/begun; until test -e /data/go; do sleep 0.1; done; exit 7']}]";
+    let data = deploy_with_backups(&cluster, "", hooks);
+    let mut backup = spawn(&cluster, &["backup", "run", "shop_rows"]);
+    cluster.wait("`before`", || fs::metadata(data.join("begun")));
+    backup.kill().and_then(|()| backup.wait()).unwrap();
+    shell(&cluster, "shop/db", "touch /data/go");
+    crate::storage::wait_for_volume(&cluster, |volume| volume["backup"]["problem"].is_string());
+    cluster.down();
+}

@@ -60,7 +60,7 @@ pub fn host_routes(
     (relative, saver): (&RelativeVolumes, &backups::Saver),
 ) -> Vec<Endpoint<()>> {
     let shared = (engine.clone(), loaded.sharing().clone());
-    let sending = sender::Sender::new(engine.clone());
+    let sending = sender::Sender::new(engine.clone(), saver.hooks_running.clone());
     let receiving = receiver::Receiver::new(engine.clone(), loaded.sharing().clone());
     let loading = (engine.clone(), loaded.clone());
     let examined = (engine.clone(), networks.clone(), context);

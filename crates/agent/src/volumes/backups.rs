@@ -37,6 +37,8 @@ pub struct Saver {
     cluster_id: String,
     /// One lock per volume, since concurrent backups would interleave their hook commands.
     running: NamedLocks,
+    /// Held from `before` until the end of `after`.
+    pub(crate) hooks_running: NamedLocks,
 }
 
 fn series(cluster_id: &str, volume_id: &str) -> String {
@@ -78,7 +80,7 @@ impl Saver {
     #[must_use]
     pub fn new(engine: Engine, cluster_id: String, directory: PathBuf) -> Self {
         let hooks = BackupHooks { engine: engine.clone(), directory };
-        Self { engine, hooks, cluster_id, running: NamedLocks::default() }
+        Self { engine, hooks, cluster_id, running: NamedLocks::default(), hooks_running: NamedLocks::default() }
     }
 
     /// Runs the `after` commands of the backups that a previous daemon has begun.
@@ -116,6 +118,7 @@ impl Saver {
         let suffix = format!("-{}{ARCHIVE}", series(&self.cluster_id, &volume.id()));
         let file = format!("{prefix}{}{suffix}{}", stamp(request.due), if lock.is_some() { ENCRYPTED } else { "" });
         if !place.has(&file).await.unwrap_or(false) {
+            let hooks = if request.spec.has_hooks() { Some(self.hooks_running.lock(name).await) } else { None };
             let read = async {
                 let before = self.hooks.run_before(name, request).await;
                 let prepared =
@@ -124,6 +127,7 @@ impl Saver {
             };
             let read = read.await;
             let after = self.hooks.run_after(name).await;
+            drop(hooks);
             let read = read.map_err(|Rejection(mut error)| {
                 error.message.extend(after.as_ref().err().map(|reason| format!("; `after`: {reason}")));
                 Rejection(error)

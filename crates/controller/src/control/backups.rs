@@ -10,8 +10,9 @@ use stack_model::node::PROTOCOL_0_3;
 use stack_model::spec::BackupSpec;
 use stack_model::{Contents, Timestamp};
 use stack_planner::State;
-use stack_planner::volumes::backups::{credentials, scheduled};
+use stack_planner::volumes::backups::{credentials, schedule_of, scheduled};
 use stack_planner::volumes::copies::current_nodes;
+use stack_planner::volumes::{Volume, tasks};
 
 use super::Control;
 use super::driver::{Next, Pass, Step};
@@ -21,6 +22,7 @@ use crate::store::ProposeError;
 /// Schedules rarely change.
 const MIN_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const MIN_WAIT: Duration = Duration::from_millis(200);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Default)]
 pub(super) struct Backups {
@@ -94,7 +96,24 @@ impl Control {
         }
     }
 
+    /// A move would stop the task between `before` and `after`. Its source host makes it wait for a backup that has begun.
+    async fn wait_for_move(&self, volume: &str) {
+        let is_moving = |state: &State| {
+            state.volumes.get(volume).and_then(Volume::moving).is_some_and(|moving| state.is_up(moving.from))
+        };
+        let state = self.inner.store.state();
+        if is_moving(&state) && schedule_of(&state, volume).is_some_and(|(_, spec)| spec.has_hooks()) {
+            let mut states = self.inner.store.watch();
+            drop(states.wait_for(|state| !is_moving(state)).await);
+            let is_back =
+                states.wait_for(|state| tasks(state, volume).map(|task| task.status.ready).min() == Some(true));
+            // The backup reports a missing task.
+            drop(tokio::time::timeout(START_TIMEOUT, is_back).await);
+        }
+    }
+
     async fn save(&self, volume: &str, due: Timestamp) -> Result<(), ErrorBody> {
+        self.wait_for_move(volume).await;
         let state = self.inner.store.state();
         let error = |message: String| ErrorBody::new(ErrorCode::Conflict, message);
         let no_data = || error(format!("no host has the data of volume `{volume}`"));

@@ -127,7 +127,10 @@ pub async fn run(context: &Context, name: String) -> Result<LastBackupView, Fail
     let state = context.read().await?;
     admission::require_on_controllers(&state, MinProtocol { version: PROTOCOL_0_3, feature: "on-demand backups" })?;
     schedule_of(&state, &name).ok_or_else(|| no_schedule(&state, &name))?;
-    let due = context.control.back_up_now(&name).await.map_err(Failure)?;
+    // The host goes on if the client disconnects, so the outcome must still be recorded.
+    let (control, volume) = (context.control.clone(), name.clone());
+    let saved = tokio::spawn(async move { control.back_up_now(&volume).await }).await;
+    let due = saved.map_err(|error| Failure::new(ErrorCode::Internal, error.to_string()))?.map_err(Failure)?;
     // Its replica runs elsewhere by now, so the schedule leaves such a copy out.
     if let Some(node) = irreplaceable(&state, &name).into_iter().find(|node| !state.is_up(*node)) {
         let host = node_name(&state, node);

@@ -29,6 +29,7 @@ use crate::body::reader;
 use crate::error::Rejection;
 use crate::images::sharing::Asker;
 use crate::volumes::inventory::identity;
+use crate::volumes::locks::NamedLocks;
 
 /// How long an offer stays valid. It is long because the other host may first have to apply a journal.
 const OFFER_TIMEOUT: Duration = Duration::from_secs(600);
@@ -66,6 +67,7 @@ struct Rounds {
 pub(crate) struct Sender {
     engine: Engine,
     rounds: Arc<Mutex<Rounds>>,
+    backup_hooks: NamedLocks,
 }
 
 pub(crate) async fn offer(
@@ -73,6 +75,11 @@ pub(crate) async fn offer(
     Path(copy): Path<String>,
     Json(mut request): Json<OfferRoundRequest>,
 ) -> Result<Json<RoundOffer>, Rejection> {
+    // The pre-copy of a move ends with the stop of the tasks, which would leave a backup's `before` without its `after`.
+    let is_pre_copy = request.interval.0 == 0 && request.mode != RoundMode::Stopped;
+    for name in request.expected.keys().filter(|_| is_pre_copy) {
+        drop(sender.backup_hooks.lock(name).await);
+    }
     let volumes = sender.volumes(&request.expected)?;
     request.expected = volumes.iter().map(|(name, volume)| (name.clone(), volume.identity.clone())).collect();
     let (mut rounds, now) = (sender.rounds(), Instant::now());
@@ -134,8 +141,8 @@ pub(crate) async fn changes(
 }
 
 impl Sender {
-    pub(crate) fn new(engine: Engine) -> Self {
-        Self { engine, rounds: Arc::default() }
+    pub(crate) fn new(engine: Engine, backup_hooks: NamedLocks) -> Self {
+        Self { engine, rounds: Arc::default(), backup_hooks }
     }
 
     fn rounds(&self) -> MutexGuard<'_, Rounds> {
