@@ -549,3 +549,18 @@ fn a_restore_that_no_service_would_see_says_so() {
     assert!(output.contains("no deployed service mounts shop_rows"), "{output}");
     cluster.down();
 }
+
+#[test]
+fn a_group_with_replicas_gets_a_standby_copy() {
+    let cluster = cluster(2, 1, &[]);
+    let services =
+        [("db", "volumes: ['rows:/data'], deploy: {}"), ("web", "volumes: ['rows:/data'], deploy: {replicas: 2}")];
+    let file = project(&cluster, &services);
+    let spec = fs::read_to_string(&file).unwrap().replace("rows: {}", "rows: {x-stack-standby: {every: 1s}}");
+    fs::write(&file, spec).unwrap();
+    must(&cluster, &["deploy", &file, "--stable", "0s"]);
+    wait_for_volume(&cluster, |volume| {
+        volume["standby"]["taken_at"].is_number() && volume["standby"]["problem"].is_null()
+    });
+    cluster.down();
+}

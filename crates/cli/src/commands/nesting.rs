@@ -104,8 +104,8 @@ pub async fn join(client: &Client, spec: &mut StackSpec, paths: &mut Vec<Mounted
             paths.retain(|path| path.volume != inner.volume);
         } else {
             warnings.push(format!(
-                "`{}` keeps its own volume {}_{}, so it does not share its files with `{}`. They become one tree once all hosts run the \
-                 current release, and the stack and that volume have been removed",
+                "`{}` keeps its own volume {}_{}, so it does not share its files with `{}`. For one tree, save its files \
+                 (`stack volume backup`), then remove the stack and that volume. All hosts need the current release",
                 inner.source, spec.name, inner.volume, outer.source
             ));
         }

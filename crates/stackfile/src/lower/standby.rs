@@ -35,6 +35,8 @@ pub(super) fn check(spec: &StackSpec, top: &Fields<'_>, journal: &mut Journal) {
             |source: &MountSource| matches!(source, MountSource::Volume { name: Some(name), .. } if name == key);
         let mounts_it = |service: &&ServiceSpec| service.container.mounts.iter().any(|mount| is_it(&mount.source));
         let replicas: Vec<_> = spec.services.values().filter(mounts_it).map(|service| service.mode.slots()).collect();
+        // A storage group runs on one host. If constraints split it, the cluster reports the missing copy.
+        let is_group = replicas.len() > 1 && !spec.services.values().filter(mounts_it).any(ServiceSpec::is_spread);
         let code = if replicas.is_empty() { Code::NoBackups } else { Code::BadValue };
         let (reason, hint) = if replicas.is_empty() {
             ("no service of this stack mounts it", "set it in the stack whose service mounts the volume")
@@ -44,7 +46,7 @@ pub(super) fn check(spec: &StackSpec, top: &Fields<'_>, journal: &mut Journal) {
             ("it starts empty on another host", "remove `x-stack-when-lost`")
         } else if replicas.contains(&None) {
             ("a global service has different data on every host", "use a replicated service")
-        } else if !volume.per_replica && replicas.iter().any(|count| *count > Some(1)) {
+        } else if !(volume.per_replica || is_group) && replicas.iter().any(|count| *count > Some(1)) {
             ("its replicas have different data on each host", "add `x-stack-per-replica: true`")
         } else {
             continue;
