@@ -564,3 +564,19 @@ fn a_group_with_replicas_gets_a_standby_copy() {
     });
     cluster.down();
 }
+
+#[test]
+fn the_removal_of_a_host_lists_all_of_its_data_at_once() {
+    let cluster = cluster(3, 1, &[]);
+    let keys = |volume: &str, policy: String| {
+        format!("volumes: ['{volume}:/data'], deploy: {{{policy}}}, command: [sh, -c, 'date >/data/rows; sleep 9999']")
+    };
+    deploy(&cluster, &[("db", &keys("rows", replicas())), ("agent", &keys("renamed", global()))]);
+    cluster.wait("both lists", || {
+        let output = text(&cluster.stack(&["node", "rm", "node3"]));
+        output.contains("shop_rows; and of these volumes of global services: shop_renamed").then_some(()).ok_or(output)
+    });
+    let output = must(&cluster, &["node", "rm", "--force", "node3"]);
+    assert!(output.contains("had its own data of volume shop_rows") && !output.contains("standby"), "{output}");
+    cluster.down();
+}

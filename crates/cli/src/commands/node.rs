@@ -3,7 +3,7 @@
 use stack_api::bodies::{RemoveNodeQuery, UpdateNodeRequest};
 use stack_api::changes::SetRoleRequest;
 use stack_api::routes;
-use stack_api::views::{NodeView, RemovedNodeView, TokensView, Written};
+use stack_api::views::{NodeView, RemovedNodeView, TokensView, VolumeView, Written};
 use stack_model::{Availability, NodeRole, Readiness};
 
 use crate::arguments::NodeCommand;
@@ -89,17 +89,16 @@ pub async fn run(session: &Session, command: NodeCommand) -> Result<ExitCode, Fa
         NodeCommand::Demote { node } => set_role(&client, &node, NodeRole::Worker).await?,
         NodeCommand::Rm { node, force } => {
             let query = RemoveNodeQuery { force };
+            // Only for the wording of the warnings.
+            let volumes: Vec<VolumeView> = client.invoke(routes::VOLUMES, &[], QUICK).await.unwrap_or_default();
             let removed: RemovedNodeView =
                 match client.call(routes::REMOVE_NODE, &[&node], Some(&query), None::<&()>, QUICK).await {
                     Ok(removed) => removed,
                     Err(error) => return Err(suggest_node(&client, error.into(), &node).await),
                 };
             output::progress(&format!("{node} is no longer a member"));
-            for volume in removed.lost_volumes {
-                output::data_warning(&format!(
-                    "the only copy of volume {volume} was on that node: its tasks start with an empty volume, or with \
-                     the different data that their next host has. If it has a standby copy, that stays as {volume}.standby-TIME"
-                ));
+            for name in &removed.lost_volumes {
+                output::data_warning(&loss_warning(name, volumes.iter().find(|volume| volume.name == *name)));
             }
             for volume in removed.unverified_volumes {
                 output::data_warning(&format!(
@@ -154,4 +153,19 @@ async fn set_role(client: &stack_api::Client, node: &str, role: NodeRole) -> Res
         Err(error) => return Err(suggest_node(client, error.into(), node).await),
     }
     Ok(())
+}
+
+/// Pure. `before` is the volume before the removal of a node that had data of it.
+fn loss_warning(name: &str, before: Option<&VolumeView>) -> String {
+    let loss = if before.is_some_and(|volume| volume.only_on.len() > 1) {
+        format!("that node had its own data of volume {name}; `stack volume ls` shows the different copies that remain")
+    } else {
+        format!(
+            "the only copy of volume {name} was on that node: its tasks start with an empty volume, or with the different \
+             data that their next host has"
+        )
+    };
+    let standby = before.and_then(|volume| volume.standby.as_ref());
+    let standby = standby.map(|_| format!(". A standby copy of that data stays as {name}.standby-TIME"));
+    loss + &standby.unwrap_or_default()
 }

@@ -123,9 +123,8 @@ async fn remove_node(context: &Context, id: NodeId, force: bool) -> Result<Remov
     let state = context.store.state();
     let node = find_node(&state, &id.to_string())?;
     keep_quorum(context, &state, node)?;
-    let Loss { volumes, standbys, global_volumes, unconfirmed, images: lost_images, is_unknown } =
-        stack_planner::views::removal::loss(&state, id);
-    if is_unknown && !force {
+    let loss = stack_planner::views::removal::loss(&state, id);
+    if loss.is_unknown && !force {
         let message = format!(
             "`{}` has not reported since the restore, and may have data that is newer than the backup",
             node.name
@@ -135,9 +134,9 @@ async fn remove_node(context: &Context, id: NodeId, force: bool) -> Result<Remov
         );
     }
     if !force {
-        keep_data(node, &volumes, &lost_images)?;
-        keep_unmovable(node, &standbys, &global_volumes, &unconfirmed)?;
+        keep_data(node, &loss)?;
     }
+    let Loss { volumes, standbys, global_volumes, images: lost_images, .. } = loss;
     let lost_volumes = [volumes, global_volumes].concat();
     let left_volumes = [standbys, stack_planner::views::removal::left_on(&state, id)].concat();
     let unverified_volumes = stack_planner::volumes::copies::unverified_on(&state, id).map(str::to_owned).collect();
@@ -145,58 +144,47 @@ async fn remove_node(context: &Context, id: NodeId, force: bool) -> Result<Remov
     Ok(RemovedNodeView { revision, changed, lost_volumes, unverified_volumes, left_volumes, lost_images })
 }
 
-/// Rejects a removal that would lose the only copy of a volume or an image.
-fn keep_data(node: &Node, volumes: &[String], images: &[String]) -> Result<(), Failure> {
-    let lists = [("volumes", volumes), ("images", images)].into_iter().filter(|(_, names)| !names.is_empty());
-    let lists: Vec<String> = lists.map(|(kind, names)| format!("these {kind}: {}", names.join(", "))).collect();
+/// Rejects a removal that would lose data, and lists all that `--force` would discard.
+fn keep_data(node: &Node, loss: &Loss) -> Result<(), Failure> {
+    let lists = [
+        ("these volumes", &loss.volumes),
+        ("these images", &loss.images),
+        ("these volumes, a standby copy", &loss.standbys),
+        ("these volumes of global services", &loss.global_volumes),
+        ("any writes to these relative mounts since its last report", &loss.unconfirmed),
+    ];
+    let lists = lists.into_iter().filter(|(_, names)| !names.is_empty());
+    let lists: Vec<String> = lists.map(|(kind, names)| format!("{kind}: {}", names.join(", "))).collect();
     if lists.is_empty() {
         return Ok(());
     }
     let message = format!("`{}` has the only copy of {}", node.name, lists.join("; and of "));
-    let path = volumes.iter().find(|name| stack_planner::volumes::is_host_path(name));
-    let remedy = match (node.readiness, path) {
+    Err(Failure::new(ErrorCode::Conflict, message)
+        .with_hint(format!("{}; `--force` discards them", first_remedy(node, loss))))
+}
+
+fn first_remedy(node: &Node, loss: &Loss) -> String {
+    let name = &node.name;
+    if loss.volumes.is_empty() && loss.images.is_empty() {
+        return match (loss.standbys.first(), loss.global_volumes.first()) {
+            (Some(first), _) => {
+                format!("start their own host, or run `stack volume promote {first}` and drain `{name}`")
+            }
+            (None, Some(first)) => format!(
+                "save each, as with `stack volume backup {first} FILE --node {name}`, and restore it on another host"
+            ),
+            (None, None) => "start the host".to_owned(),
+        };
+    }
+    match (node.readiness, loss.volumes.iter().find(|name| stack_planner::volumes::is_host_path(name))) {
         (Readiness::Ready, Some(path)) => {
             format!("copy the files of {path} to another host, then release it with `stack volume forget {path}`")
         }
         (Readiness::Ready, None) => format!(
-            "move them with `stack node drain {0} --move-volumes --wait`, or remove one with `stack volume rm NAME --node {0}`",
-            node.name
+            "move them with `stack node drain {name} --move-volumes --wait`, or remove one with `stack volume rm NAME --node {name}`"
         ),
         (Readiness::Down, _) => "start the host, promote standby copies, or restore backups on other hosts".to_owned(),
-    };
-    Err(Failure::new(ErrorCode::Conflict, message).with_hint(format!("{remedy}; `--force` discards them")))
-}
-
-/// Like [`keep_data`], for data that no drain moves.
-fn keep_unmovable(
-    node: &Node,
-    standbys: &[String],
-    global_volumes: &[String],
-    unconfirmed: &[String],
-) -> Result<(), Failure> {
-    let node = &node.name;
-    let (problem, remedy) = match (standbys.first(), global_volumes.first()) {
-        (Some(first), _) => (
-            format!("the only copy of these volumes, a standby copy: {}", standbys.join(", ")),
-            format!("start their own host, or run `stack volume promote {first}` and drain `{node}`"),
-        ),
-        (None, Some(first)) => (
-            format!("the only copy of these volumes of global services: {}", global_volumes.join(", ")),
-            format!(
-                "save each, as with `stack volume backup {first} FILE --node {node}`, and restore it on another host"
-            ),
-        ),
-        (None, None) if unconfirmed.is_empty() => return Ok(()),
-        (None, None) => (
-            format!(
-                "the only copy of any writes to these relative mounts since its last report: {}",
-                unconfirmed.join(", ")
-            ),
-            "start the host".to_owned(),
-        ),
-    };
-    Err(Failure::new(ErrorCode::Conflict, format!("`{node}` has {problem}"))
-        .with_hint(format!("{remedy}; `--force` discards them")))
+    }
 }
 
 /// Rejects the removal of a controller that is needed for quorum.
