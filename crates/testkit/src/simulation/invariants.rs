@@ -230,6 +230,12 @@ impl World {
             if stack_planner::rollout::transfers::awaited(&self.state, planned_key, planned).is_some() {
                 continue;
             }
+            // A global service without a host has no slot that could be unplaced, so its release has to say why.
+            let release = self.state.stacks.get(&key.stack).and_then(|stack| stack.latest_release());
+            let reason = release.and_then(|(_, release)| release.reason.as_deref()).unwrap_or_default();
+            if status.desired == 0 && reason.contains(&format!("placement constraints of {};", planned_key.service)) {
+                continue;
+            }
             if unplaced == 0 {
                 return Err(format!("{key} has not converged and does not say why: {status:?}, {:?}", service.rollout));
             }
