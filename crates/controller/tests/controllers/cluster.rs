@@ -310,6 +310,16 @@ async fn two_controllers_that_move_at_once_find_each_other() {
     for moves in [(leads + 1) % 3, (leads + 2) % 3] {
         hosts[moves].start().await;
     }
+    until("a quorum", async || label(&hosts[leads].local(), node, "quorum").await.ok()).await;
+    // The harder case: such a leader learns the other new address only from that host's registration.
+    until("a moved one leads", async || {
+        hosts[leads].controller().store().hand_over().await;
+        (leader(&hosts).await != leads).then_some(())
+    })
+    .await;
+    for host in &hosts {
+        until("a registration", async || host.register_through(&hosts[leads]).await).await;
+    }
     for host in &hosts {
         until("a write", async || label(&host.local(), node, "after").await.ok()).await;
     }

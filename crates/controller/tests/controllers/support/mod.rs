@@ -13,6 +13,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use stack_api::bodies::{CertificateRequest, CertificateResponse, DeployRequest, UpdateNodeRequest};
 use stack_api::routes::{self, Route};
+use stack_api::session::{RegisterRequest, RegisterResponse};
 use stack_api::views::{NodeView, TokensView};
 use stack_api::{Client, ClientError, Endpoint, Identity};
 use stack_controller::http::listener;
@@ -237,6 +238,16 @@ impl Host {
     pub async fn move_away(&mut self) {
         self.address = reserve().await;
         self.listen = self.address;
+    }
+
+    /// Reports its address, as its agent would: to the leader that `known` redirects to.
+    pub async fn register_through(&self, known: &Self) -> Option<RegisterResponse> {
+        let (store, node) = (known.controller().store(), self.identity.node);
+        let description = store.state().nodes.get(&node)?.description.clone();
+        let request = RegisterRequest { node, address: self.address, description, life: None };
+        let endpoint = Endpoint::Controllers(vec![store.leader()?.address]);
+        let client = Client::new(endpoint, Some(&self.identity.client_identity())).unwrap();
+        post(&client, routes::NODE_REGISTER, &[], &request).await.ok()
     }
 
     /// Stops the host abruptly: closes its listeners and stops Raft without a handover.
