@@ -22,7 +22,7 @@ use stack_model::ingress::{
 };
 use stack_model::node::PROTOCOL_0_4;
 use stack_model::spec::{Protocol, ServiceSpec};
-use stack_model::{Availability, Content, ContentId, Node, NodeId, ServiceKey, StackName, Task, TaskId};
+use stack_model::{Availability, Content, ContentId, Node, NodeId, ServiceKey, StackName, StackSpec, Task, TaskId};
 
 use self::certificates::{CertificateRecord, Issuer};
 use self::earlier::EarlierRoutes;
@@ -109,6 +109,12 @@ impl RoutedService {
 
     fn handover(&self, route: &IngressRoute) -> Option<&Handover> {
         self.handovers.iter().find(|handover| self.routes.get(handover.route) == Some(route))
+    }
+
+    /// A route whose path is what `strip_path` removes.
+    fn for_tasks(&self, route: &IngressRoute) -> IngressRoute {
+        let prefix = self.handover(route).and_then(|handover| handover.prefix.as_ref());
+        IngressRoute { path: prefix.unwrap_or(&route.path).clone(), ..route.clone() }
     }
 
     /// The other service that still gets the requests of a route.
@@ -451,6 +457,13 @@ pub fn certificate(state: &State, routed: &RoutedService, route: &IngressRoute) 
     Some(state.ingress.records(Issuer::of(&route.tls)?).get(&route.host)?.issued.as_ref()?.pem.clone())
 }
 
+/// The certificate of a route in any version of its stack, if it is from secrets.
+#[must_use]
+pub fn certificate_in(state: &State, spec: &StackSpec, route: &IngressRoute) -> Option<Content> {
+    let content = |key| Some(state.contents.get(spec.secrets.get(key)?.content.as_ref()?)?.0.as_slice());
+    route.tls.secrets().map(content).collect::<Option<Vec<_>>>().filter(|files| !files.is_empty()).map(join_pem)
+}
+
 /// Joins PEM files, which may lack a final newline or start with a byte order mark.
 #[must_use]
 pub fn join_pem(files: Vec<&[u8]>) -> Content {
@@ -515,7 +528,7 @@ pub fn document(state: &State) -> IngressDocument {
                 None => route.port.and_then(|port| routed.previous_ports.get(&port)).cloned(),
             },
             excluded: routed.handover(route).map(|one| one.excluded.clone()).unwrap_or_default(),
-            prefix: predecessor.map(|old| old.route.path.clone()),
+            prefix: predecessor.map(|old| old.route.path.clone()).or_else(|| routed.handover(route)?.prefix.clone()),
             older: earlier::older_tasks(
                 state,
                 &key.stack,

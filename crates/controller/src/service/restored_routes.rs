@@ -6,7 +6,7 @@ use stack_certificates::x509;
 use stack_model::ingress::{IngressRoute, serving_route, users};
 use stack_model::{Content, StackSpec, Timestamp};
 use stack_planner::State;
-use stack_planner::ingress::join_pem;
+use stack_planner::ingress::certificate_in;
 
 use super::ingress_checks::routes_of;
 
@@ -14,16 +14,10 @@ fn content<'a>(state: &'a State, spec: &StackSpec, key: &str) -> Option<&'a Cont
     state.contents.get(spec.secrets.get(key)?.content.as_ref()?)
 }
 
-/// `None` unless it is from secrets.
-fn certificate(state: &State, spec: &StackSpec, route: &IngressRoute) -> Option<Content> {
-    let files = route.tls.secrets().map(|key| Some(content(state, spec, key)?.0.as_slice()));
-    files.collect::<Option<Vec<_>>>().filter(|files| !files.is_empty()).map(join_pem)
-}
-
 /// Replaces the expired certificates of `restored` with those that their names have now.
 pub(super) fn keep_valid_certificates(state: &State, present: &StackSpec, restored: &mut StackSpec, now: Timestamp) {
     let has_expired = |pem: Content| x509::validity(&pem).is_ok_and(|(_, end)| end < now);
-    let expired = routes_of(restored).filter(|route| certificate(state, restored, route).is_some_and(has_expired));
+    let expired = routes_of(restored).filter(|route| certificate_in(state, restored, route).is_some_and(has_expired));
     let expired: BTreeSet<String> = expired.map(|route| route.host.clone()).collect();
     for route in restored.services.values_mut().flat_map(|service| &mut service.ingress) {
         let mut current = routes_of(present).filter(|other| other.host == route.host && other.tls.is_terminated());
@@ -49,7 +43,7 @@ pub(super) fn warnings(state: &State, restored: &StackSpec) -> BTreeSet<String> 
         if !then.allow.is_empty() && then.allows_more_than(now) {
             warnings.insert(format!("{url} admits networks again that were removed from its `allow`"));
         }
-        if certificate(state, restored, then).is_some_and(|pem| Some(pem) != certificate(state, present, now)) {
+        if certificate_in(state, restored, then).is_some_and(|pem| Some(pem) != certificate_in(state, present, now)) {
             warnings.insert(format!("{} gets its earlier certificate back", address.host));
         }
     }
@@ -85,7 +79,7 @@ mod tests {
             let spec = json!({"name": "app", "services": {"web": web}, "secrets": {key: {"content": id}}});
             serde_json::from_value::<StackSpec>(spec).unwrap()
         });
-        let served = |spec: &StackSpec| certificate(&state, spec, routes_of(spec).next().unwrap()).unwrap();
+        let served = |spec: &StackSpec| certificate_in(&state, spec, routes_of(spec).next().unwrap()).unwrap();
         for (present, now, expected) in [(&renewed, 80, &earlier), (&renewed, 100, &renewed), (&renamed, 100, &renamed)]
         {
             let mut restored = earlier.clone();

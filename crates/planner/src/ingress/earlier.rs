@@ -4,10 +4,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
-use stack_model::ingress::{IngressDocument, IngressRoute, OlderTasks, serving_route};
+use stack_model::ingress::{IngressDocument, IngressRoute, OlderTasks, serving_route, wildcard_of};
 use stack_model::{ContentId, ServiceKey, StackName, Task, TaskId};
 
-use super::redirects::{final_route, redirect_target};
+use super::redirects::{final_route, redirect_target, redirected_to};
 use super::{Ingress, RoutedService};
 use crate::rollout::is_current;
 use crate::state::{Service, State};
@@ -52,11 +52,11 @@ pub(super) fn all(
         let given = before.of_stack(&key.stack).flat_map(|(_, other)| other.predecessors());
         let given: Vec<_> = given.filter(|predecessor| predecessor.service == *key).collect();
         all.extend(given.iter().flat_map(|predecessor| predecessor.earlier.clone()));
-        let routes =
-            old.into_iter().flat_map(|old| &old.routes).chain(given.iter().map(|predecessor| &predecessor.route));
+        let own = old.into_iter().flat_map(|old| old.routes.iter().map(|route| old.for_tasks(route)));
+        let routes = own.chain(given.iter().map(|predecessor| predecessor.route.clone()));
         let others = before.of_stack(&key.stack).filter(|(other, _)| *other != key && old.is_some());
         let redirects = others.flat_map(|(_, other)| &other.routes).filter(|route| route.port.is_none());
-        let (routes, roots) = (redirects.chain(routes).cloned().collect(), old.map(roots).unwrap_or_default());
+        let (routes, roots) = (redirects.cloned().chain(routes).collect(), old.map(roots).unwrap_or_default());
         all.push(EarlierRoutes { routes, roots, versions: versions.clone(), tasks: BTreeSet::new() });
     }
     for earlier in &mut all {
@@ -81,8 +81,8 @@ impl EarlierRoutes {
             final_route(with_redirects, host, &new.path).or_else(|| serving_route(routes.clone(), host, &new.path))
         };
         let redirected = || {
-            let redirects = state.ingress.of_stack(stack).flat_map(|(_, routed)| &routed.routes);
-            redirects.filter(|route| redirect_target(route) == Some(&new.host)).find_map(|route| serving(&route.host))
+            let present: Vec<_> = state.ingress.of_stack(stack).flat_map(|(_, routed)| &routed.routes).collect();
+            redirected_to(&present, self.routes.iter(), new).find_map(serving)
         };
         let route = serving(&new.host).or_else(redirected).cloned().or_else(|| {
             // The address is new, but the protocol of the port is known.
@@ -105,7 +105,11 @@ pub(super) fn older_tasks(
 }
 
 /// The addresses that the earlier routes of a service may have told apart, while its present ones do not.
-fn merged_addresses(routed: &RoutedService) -> Vec<(&String, &String)> {
+fn merged_addresses<'a>(
+    ingress: &'a Ingress,
+    stack: &StackName,
+    routed: &'a RoutedService,
+) -> Vec<(&'a str, &'a String)> {
     let is_kept = |old: &IngressRoute| {
         let is_same = |new: &IngressRoute| new.has_same_address(old) && new.port.is_some() == old.port.is_some();
         !old.host.starts_with('*') && routed.routes.iter().any(is_same)
@@ -114,8 +118,10 @@ fn merged_addresses(routed: &RoutedService) -> Vec<(&String, &String)> {
     if old.clone().all(is_kept) {
         return Vec::new();
     }
-    let (hosts, paths): (BTreeSet<_>, BTreeSet<_>) =
-        old.chain(&routed.routes).map(|route| (&route.host, &route.path)).unzip();
+    let (mut hosts, paths): (BTreeSet<_>, BTreeSet<_>) =
+        old.chain(&routed.routes).map(|route| (route.host.as_str(), &route.path)).unzip();
+    let targets = ingress.of_stack(stack).flat_map(|(_, other)| &other.routes).filter_map(redirect_target);
+    hosts.extend(targets.filter(|name| hosts.contains(wildcard_of(name).as_str())).collect::<Vec<_>>());
     hosts.into_iter().flat_map(|host| paths.iter().map(move |path| (host, *path))).collect()
 }
 
@@ -123,9 +129,9 @@ fn merged_addresses(routed: &RoutedService) -> Vec<(&String, &String)> {
 /// address as they did.
 pub(super) fn keep_removed_paths(state: &State, document: &mut IngressDocument) {
     for (key, routed) in &state.ingress.services {
-        for (host, path) in merged_addresses(routed) {
+        for (host, path) in merged_addresses(&state.ingress, &key.stack, routed) {
             let Some(wider) = document.serving(host, path).filter(|served| served.service == *key) else { continue };
-            let address = IngressRoute { host: host.clone(), path: path.clone(), ..wider.route.clone() };
+            let address = IngressRoute { host: host.to_owned(), path: path.clone(), ..wider.route.clone() };
             let older = older_tasks(state, &key.stack, &routed.earlier, &address);
             let is_known = |one: &OlderTasks| routed.earlier.iter().any(|earlier| earlier.routes.contains(&one.route));
             if address.port.is_some()

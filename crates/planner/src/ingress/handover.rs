@@ -11,13 +11,14 @@ use stack_model::spec::FailureAction;
 use stack_model::{ServiceKey, ServiceSpec, StackSpec, Task, TaskId};
 
 use super::earlier::EarlierRoutes;
-use super::redirects::{final_route, redirect_target};
-use super::{Ingress, RoutedService, protection, proxied_networks, retained};
+use super::redirects::{final_route, redirected_to};
+use super::retained::{self, Address};
+use super::{Ingress, RoutedService, protection, proxied_networks};
 use crate::rollout::{is_current, stable};
 use crate::state::{Service, State};
 use crate::volumes::reconciliation::is_same_spec;
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Handover {
     /// The index in [`super::RoutedService::routes`].
     pub route: usize,
@@ -27,6 +28,9 @@ pub struct Handover {
     pub predecessor: Option<Predecessor>,
     /// The tasks of the service that gets the requests whose versions are from the other side of the move.
     pub excluded: BTreeSet<TaskId>,
+    /// For a [`retained`] route: the shorter path that its `strip_path` removes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub prefix: Option<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -102,14 +106,14 @@ pub(super) fn all(
     let declared = routes.iter().enumerate().filter(can_move);
     let mut handovers: Vec<_> = declared.filter_map(|route| handover(before, state, (key, service), route)).collect();
     for site in retained::sites(before, state, key) {
-        let is_moving = site.retained.iter().chain(&site.wider).any(|(owner, route)| {
+        let is_moving = site.retained.iter().chain(&site.wider).any(|Address { owner, route, .. }| {
             let service = state.services.get(*owner);
             service.is_some_and(|one| handover(before, state, (owner, one), (0, route)).is_some())
         });
-        for (_, route) in site.retained.iter().filter(|(owner, _)| *owner == key && is_moving) {
-            let finished = Handover { route: routes.len(), since: 0, predecessor: None, excluded: BTreeSet::new() };
-            handovers.push(handover(before, state, (key, service), (routes.len(), route)).unwrap_or(finished));
-            routes.push(route.clone());
+        for Address { route, prefix, .. } in site.retained.into_iter().filter(|one| one.owner == key && is_moving) {
+            let found = handover(before, state, (key, service), (routes.len(), &route));
+            handovers.push(Handover { route: routes.len(), prefix, ..found.unwrap_or_default() });
+            routes.push(route);
         }
     }
     (routes, handovers)
@@ -148,7 +152,7 @@ fn handover(
         excluded.into_iter().filter(|task| !task.status.phase.is_terminal()).map(|task| task.id).collect();
     let may_heal = service.rollout.stable().is_some_and(|stable| stable.version < since) && service.version >= since;
     let is_unfinished = predecessor.is_some() || !excluded.is_empty() || may_heal;
-    is_unfinished.then_some(Handover { route: index, since, predecessor, excluded })
+    is_unfinished.then_some(Handover { route: index, since, predecessor, excluded, prefix: None })
 }
 
 /// A removed path may have become another one of its service, so it stays until the new version of that can serve.
@@ -173,10 +177,6 @@ fn replaced_dependency<'a>(
     key: &ServiceKey,
     new: &IngressRoute,
 ) -> Option<OwnedRoute<'a>> {
-    let redirected = |user: &IngressRoute| {
-        redirect_target(user).filter(|host| *host == new.host)?;
-        visited(before, key, &user.host, &new.path)
-    };
     let login = |user: &IngressRoute| {
         let auth = user.options.forward_auth.as_ref().filter(|auth| auth.key(&key.stack).as_ref() == Some(key))?;
         let (.., was) = before.same_address(key, user).next()?;
@@ -188,8 +188,10 @@ fn replaced_dependency<'a>(
         is_rename.then_some((owner, routed, routed.routes.get(index)?))
     };
     let services = state.services_of(&key.stack).filter(|(_, service)| !service.removing && new.port.is_some());
-    let users = services.flat_map(|(_, service)| &service.spec.ingress);
-    let mut found = users.filter_map(|user| redirected(user).or_else(|| login(user)));
+    let users: Vec<_> = services.flat_map(|(_, service)| &service.spec.ingress).collect();
+    let former = before.of_stack(&key.stack).flat_map(|(_, routed)| &routed.routes);
+    let redirected = redirected_to(&users, former, new).filter_map(|host| visited(before, key, host, &new.path));
+    let mut found = redirected.chain(users.iter().copied().filter_map(login));
     found.find(|(owner, _, old)| *owner != key && old.port.is_some() && kind(old) == kind(new))
 }
 
@@ -233,7 +235,8 @@ fn origin(
         Some(found) if route.port.is_some() && is_redirect(found) => {
             match visited(before, key, &route.host, &route.path).filter(|(.., old)| kind(old) == kind(route)) {
                 Some(target) => Some(target).filter(|(owner, ..)| *owner != key),
-                None => Some(found).filter(|(.., old)| (&old.host, &old.path) == (&route.host, &route.path)),
+                None => replaced_dependency(before, state, key, route)
+                    .or_else(|| Some(found).filter(|(.., old)| (&old.host, &old.path) == (&route.host, &route.path))),
             }
         }
         Some(found) => Some(found),
@@ -266,7 +269,7 @@ fn origin(
             let predecessor = |port| Predecessor {
                 service: owner.clone(),
                 port,
-                route: former.clone(),
+                route: routed.for_tasks(former),
                 previous: routed.previous_ports.get(&port).cloned(),
                 earlier: routed.earlier.clone(),
                 until: None,

@@ -23,3 +23,16 @@ pub(super) fn final_route<'a>(
         .take(MAX_HOPS)
         .find(|route| route.port.is_some())
 }
+
+/// The host names of `routes` and of `former` ones whose visitors `routes` redirect to the address of `target`.
+pub(super) fn redirected_to<'a, 'b: 'a>(
+    routes: &'a [&'b IngressRoute],
+    former: impl Iterator<Item = &'b IngressRoute>,
+    target: &'a IngressRoute,
+) -> impl Iterator<Item = &'b str> {
+    let leads_there = |route: &IngressRoute| redirect_target(route) == Some(&target.host);
+    let redirects: Vec<_> = routes.iter().copied().filter(|route| leads_there(route)).collect();
+    let has_wildcard = redirects.iter().any(|route| route.host.starts_with('*'));
+    let hosts = redirects.into_iter().chain(former.take_while(move |_| has_wildcard)).map(|route| route.host.as_str());
+    hosts.filter(move |host| serving_route(routes.iter().copied(), host, &target.path).is_some_and(leads_there))
+}

@@ -1,10 +1,10 @@
 //! Pure. A new route may cover addresses that had different services: the longer paths that it replaces, or the names that fall to a
-//! wildcard. Each of them has a route of its own until the [`super::handover`]s of its host name have ended.
+//! wildcard or are redirected to it. Each of them has a route of its own until the [`super::handover`]s of its host name end.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use stack_model::ServiceKey;
-use stack_model::ingress::{ANY_HOST, IngressRoute, serving_route, wildcard_of};
+use stack_model::ingress::{ANY_HOST, IngressRoute, Tls, serving_route, wildcard_of};
 
 use super::Ingress;
 use super::redirects::redirect_target;
@@ -12,11 +12,18 @@ use crate::state::State;
 
 type Owned<'a> = (&'a ServiceKey, &'a IngressRoute);
 
-/// The routes of one host name, with their services.
+pub(super) struct Address<'a> {
+    pub(super) owner: &'a ServiceKey,
+    pub(super) route: IngressRoute,
+    /// What `strip_path` removes, if that is not the route's path.
+    pub(super) prefix: Option<String>,
+}
+
+/// The routes of one host name.
 pub(super) struct Site<'a> {
-    pub(super) retained: Vec<(&'a ServiceKey, IngressRoute)>,
+    pub(super) retained: Vec<Address<'a>>,
     /// Those that would get the requests otherwise.
-    pub(super) wider: Vec<(&'a ServiceKey, IngressRoute)>,
+    pub(super) wider: Vec<Address<'a>>,
 }
 
 struct Hosts<'a>(BTreeMap<&'a str, Vec<Owned<'a>>>);
@@ -34,13 +41,14 @@ impl<'a> Hosts<'a> {
     }
 
     /// A route for exactly this address that does the same.
-    fn equivalent(&self, host: &str, path: &str) -> Option<(&'a ServiceKey, IngressRoute)> {
+    fn equivalent(&self, host: &str, path: &str) -> Option<Address<'a>> {
         let routes = self.serving(host);
         let wider = serving_route(routes.iter().map(|(_, route)| *route), host, path)?;
-        let (key, _) = routes.iter().find(|(_, route)| std::ptr::eq(*route, wider))?;
-        let would_strip_more = wider.strip_path && wider.path != path;
-        (!wider.is_tcp() && !would_strip_more)
-            .then(|| (*key, IngressRoute { host: host.to_owned(), path: path.to_owned(), ..wider.clone() }))
+        let (owner, _) = routes.iter().find(|(_, route)| std::ptr::eq(*route, wider))?;
+        let tls = if wider.needs_dns() && wider.host != host { Tls::AcmeDns } else { wider.tls.clone() };
+        let route = IngressRoute { host: host.to_owned(), path: path.to_owned(), tls, ..wider.clone() };
+        let prefix = (wider.strip_path && wider.path != path).then(|| wider.path.clone());
+        (!wider.is_tcp()).then_some(Address { owner, route, prefix })
     }
 }
 
@@ -52,34 +60,41 @@ pub(super) fn sites<'a>(before: &'a Ingress, state: &'a State, key: &'a ServiceK
     let new = services.flat_map(|(key, service)| service.spec.ingress.iter().map(move |route| (key, route)));
     let (old, new) = (Hosts::new(old), Hosts::new(new));
     let hosts: BTreeSet<&str> = old.0.keys().chain(new.0.keys()).copied().collect();
-    let changed = hosts.into_iter().filter(|host| old.0.get(host) != new.0.get(host));
+    let mut changed: BTreeSet<&str> = hosts.into_iter().filter(|host| old.0.get(host) != new.0.get(host)).collect();
+    let redirects = changed.iter().flat_map(|host| new.serving(host));
+    let is_own = |name: &&str| {
+        new.0.contains_key(wildcard_of(name).as_str()) && super::owner(state, name).is_none_or(|owner| owner == stack)
+    };
+    changed.extend(redirects.filter_map(|(_, route)| redirect_target(route)).filter(is_own).collect::<Vec<_>>());
     let site = |host: &str| {
         let declared = new.serving(host);
         let (_, own) = declared.iter().find(|(owner, _)| *owner == key)?;
         let retained = Some(routes(&old, &new, host)).filter(|routes| !routes.is_empty())?;
         let mut wider = if own.host == host { Vec::new() } else { routes(&old, &new, &own.host) };
-        wider.extend(declared.iter().map(|(owner, route)| (*owner, (*route).clone())));
+        wider.extend(declared.iter().map(|(owner, route)| Address { owner, route: (*route).clone(), prefix: None }));
         Some(Site { retained, wider })
     };
-    changed.filter_map(site).collect()
+    changed.into_iter().filter_map(site).collect()
 }
 
-fn routes<'a>(old: &Hosts<'a>, new: &Hosts<'a>, host: &str) -> Vec<(&'a ServiceKey, IngressRoute)> {
+fn routes<'a>(old: &Hosts<'a>, new: &Hosts<'a>, host: &str) -> Vec<Address<'a>> {
     let declared = new.0.get(host).cloned().unwrap_or_default();
     let own = || old.serving(host).iter().chain(new.serving(host));
     if declared.is_empty() && own().any(|(_, route)| route.is_tcp()) {
         return Vec::new();
     }
     let former_targets = old.serving(host).iter().filter_map(|(_, route)| redirect_target(route));
-    let redirected = new.0.values().flatten().filter(|(_, route)| redirect_target(route) == Some(host));
-    let related =
-        former_targets.chain(redirected.map(|(_, route)| route.host.as_str())).flat_map(|name| old.serving(name));
+    let leads_here = |(_, route): &Owned<'_>| redirect_target(route) == Some(host);
+    let is_target = new.0.values().flatten().any(leads_here);
+    let names = old.0.keys().chain(new.0.keys()).copied().take_while(|_| is_target);
+    let redirected = names.filter(|name| new.serving(name).iter().any(leads_here));
+    let related = former_targets.chain(redirected).flat_map(|name| old.serving(name).iter().chain(new.serving(name)));
     let mut paths: BTreeSet<&String> = own().chain(related).map(|(_, route)| &route.path).collect();
     paths.retain(|path| declared.iter().all(|(_, route)| route.path != **path));
     let mut retained: Vec<_> = paths.into_iter().filter_map(|path| new.equivalent(host, path)).collect();
     // A removed name keeps its certificate.
-    if let Some((_, former)) = old.serving(host).first().filter(|_| declared.is_empty()) {
-        retained.iter_mut().for_each(|(_, route)| route.tls = former.tls.clone());
+    if let Some((_, former)) = old.0.get(host).and_then(|routes| routes.first()).filter(|_| declared.is_empty()) {
+        retained.iter_mut().for_each(|one| one.route.tls = former.tls.clone());
     }
     retained
 }

@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use stack_model::ingress::{IngressDocument, IngressRoute, ServedRoute, Tls, serving_route, wildcard_of};
-use stack_model::{Content, ServiceKey, Timestamp};
+use stack_model::{Content, ServiceKey, StackName, Timestamp};
 
 use super::certificates::Issuer;
 use super::protection::is_protected;
-use super::{Ingress, certificate};
+use super::{Ingress, certificate, certificate_in};
 use crate::shared_map::sides;
 use crate::state::State;
 
@@ -90,11 +90,30 @@ pub fn fill(state: &State, document: &mut IngressDocument, now: Timestamp, inspe
             document.certificates.insert(route.host.clone(), pem.clone());
         }
     }
+    let has_expired = |pem: &Content| inspect(pem).is_some_and(|(_, end)| end <= now);
+    for (key, _, route) in ingress.routes().filter(|(.., route)| matches!(route.tls, Tls::Secret { .. })) {
+        let Some(served) = document.certificates.get_mut(&route.host).filter(|pem| has_expired(pem)) else { continue };
+        // An abort has undone its renewal. An earlier certificate may have been replaced because its key leaked.
+        let later = history(state, &key.stack, &route.host).skip_while(|pem| pem != served);
+        let renewed = later.filter(|pem| !has_expired(pem)).last();
+        if let Some(pem) = renewed.or_else(|| issued(ingress, Issuer::Acme, &route.host, now).cloned()) {
+            *served = pem;
+        }
+    }
     for tls in ingress.former_tls.values() {
         if let FormerTls::Passthrough(service, route) = tls {
             pass_through(document, service, route);
         }
     }
+}
+
+/// The certificates that a name got from secrets in the earlier versions of its stack, the oldest first.
+fn history(state: &State, stack: &StackName, host: &str) -> impl Iterator<Item = Content> {
+    state.stacks.get(stack).into_iter().flat_map(|stack| &stack.versions).filter_map(move |version| {
+        let spec = version.spec.as_ref()?;
+        let routes = spec.services.values().flat_map(|service| &service.ingress);
+        routes.filter(|route| route.host == host).find_map(|route| certificate_in(state, spec, route))
+    })
 }
 
 /// Not if that would bypass an access rule.

@@ -1,14 +1,15 @@
 //! Routes: who owns a host name, how every host reaches the tasks, and which certificates are ordered.
 
 use stack_model::ingress::{Challenge, ForwardAuth, IngressRoute, RouteProtocol, Tls};
-use stack_model::{Availability, Content, Phase, Readiness, StackSpec, Timestamp};
+use stack_model::release::RolloutAction;
+use stack_model::{Availability, Content, ContentId, Phase, Readiness, SharedFile, StackSpec, Timestamp};
 use stack_planner::ingress::certificates::{CertificateChange, CertificateRecord, Issued, Issuer, Work, schedule};
 use stack_planner::ingress::{IngressChange, document, document_for, substitutes};
 use stack_planner::{Command, Rejected};
 use stack_testkit::cluster::{Cluster, node};
 use stack_testkit::specs::{service, stack, stack_name};
 
-use crate::releases::{deployed, end_newest};
+use crate::releases::{control, deployed, end_newest};
 
 fn routed(name: &str, version: &str, host: &str, port: u16) -> StackSpec {
     let web = service(&format!("web:{version}")).replicas(2).start_first();
@@ -246,4 +247,29 @@ fn a_name_is_passed_through_until_it_has_its_certificate() {
     assert!(!is_passed(&mut cluster, &restricted));
     issue(&mut cluster, "a.test");
     assert!(!is_passed(&mut cluster, &terminated));
+}
+
+#[test]
+fn an_abort_does_not_bring_an_expired_certificate_back() {
+    let mut cluster = Cluster::of_nodes(1);
+    // The content of a certificate is its expiry.
+    for (expiry, works) in [(9, true), (3, true), (6, false)] {
+        let (mut spec, id) = (routed("app", &expiry.to_string(), "a.test", 80), ContentId::of_bytes([expiry; 32]));
+        let tls = Tls::Secret { certificate: "pem".to_owned(), key: None };
+        spec.services.values_mut().for_each(|web| web.ingress[0].tls = tls.clone());
+        spec.secrets.insert("pem".to_owned(), SharedFile { content: Some(id.clone()), ..SharedFile::default() });
+        let (spec, contents) = (Box::new(spec), [(id, Content(vec![expiry]))].into());
+        cluster.must(Command::PutStack { spec, expected_revision: None, contents });
+        if !works {
+            control(&mut cluster, RolloutAction::Abort).unwrap();
+        }
+        cluster.settle_over_time();
+    }
+    let served = |now| {
+        let (mut document, inspect) =
+            (document(&cluster.state), |pem: &Content| Some((vec![], Timestamp(pem.0[0].into()))));
+        substitutes::fill(&cluster.state, &mut document, Timestamp(now), inspect);
+        document.certificates["a.test"].0[0]
+    };
+    assert_eq!([2, 4, 7].map(served), [3, 6, 3]);
 }

@@ -17,13 +17,15 @@ use crate::releases::{control, deployed};
 
 const SERVICES: [&str; 3] = ["a", "b", "c"];
 const HOSTS: [&str; 3] = ["x.test", "y.test", "*.test"];
-const PATHS: [&str; 2] = ["/", "/api"];
+const PATHS: [&str; 3] = ["/", "/api", "/api/v1"];
 
 #[derive(Debug, Clone, Copy)]
 enum Target {
     Port(u16),
     /// Port 80, with an access rule.
     Protected,
+    /// Port 80, with `strip_path`.
+    Stripped,
     /// To the other exact name.
     Redirect,
 }
@@ -35,19 +37,10 @@ fn other_name(host: &str) -> &'static str {
     HOSTS[usize::from(host == HOSTS[0])]
 }
 
-/// Redirects from and to wildcards are left out: they apply at once.
 fn routes() -> impl Strategy<Value = Routes> {
-    let targets = vec![Target::Port(80), Target::Port(80), Target::Port(81), Target::Protected, Target::Redirect];
-    let (address, target) = ((select(&HOSTS[..]), select(&PATHS[..])), (select(&SERVICES[..]), select(targets)));
-    prop::collection::btree_map(address, target, 1..5).prop_map(|mut routes| {
-        let hosts: BTreeSet<&str> = routes.keys().map(|(host, _)| *host).collect();
-        for ((host, _), (_, target)) in &mut routes {
-            if matches!(target, Target::Redirect) && (host.starts_with('*') || !hosts.contains(other_name(host))) {
-                *target = Target::Port(80);
-            }
-        }
-        routes
-    })
+    let targets = vec![Target::Port(80), Target::Port(81), Target::Stripped, Target::Protected, Target::Redirect];
+    let path = prop_oneof![1 => Just("/"), 2 => select(&PATHS[..])];
+    prop::collection::btree_map((select(&HOSTS[..]), path), (select(&SERVICES[..]), select(targets)), 1..5)
 }
 
 /// `versions` has 0 for a service that exists only if it has routes.
@@ -57,11 +50,12 @@ fn spec(routes: &Routes, versions: [u8; 3]) -> StackSpec {
         let own = routes.iter().filter(|(_, (owner, _))| *owner == name).map(|((host, path), (_, target))| {
             let (port, redirect) = match target {
                 Target::Port(port) => (Some(*port), None),
-                Target::Protected => (Some(80), None),
+                Target::Protected | Target::Stripped => (Some(80), None),
                 Target::Redirect => (None, Some(format!("https://{}", other_name(host)))),
             };
             let allow = Vec::from_iter(matches!(target, Target::Protected).then(|| "192.0.2.0/24".parse().unwrap()));
-            IngressRoute { path: (*path).to_owned(), port, redirect, allow, ..IngressRoute::new(host, 80) }
+            let strip_path = matches!(target, Target::Stripped);
+            IngressRoute { path: (*path).to_owned(), port, redirect, allow, strip_path, ..IngressRoute::new(host, 80) }
         });
         let own: Vec<_> = own.collect();
         if version > 0 || !own.is_empty() {
@@ -77,8 +71,8 @@ fn spec(routes: &Routes, versions: [u8; 3]) -> StackSpec {
 /// Where a visitor ends.
 #[derive(Debug, Default, PartialEq)]
 struct Visit {
-    /// Images with their ports.
-    backends: BTreeSet<(String, u16)>,
+    /// Images with their ports, and the paths that they get.
+    backends: BTreeSet<(String, u16, String)>,
     is_protected: bool,
 }
 
@@ -90,7 +84,13 @@ fn visit(cluster: &Cluster, (host, path): (&str, &str)) -> Visit {
     let Some(served) = hops.take(4).find(|served| served.route.port.is_some()) else { return Visit::default() };
     let tasks = cluster.state.tasks_of(&served.service);
     let tasks = tasks.filter(|task| task.is_active() && task.status.ready && !served.excluded.contains(&task.id));
-    let backends = tasks.map(|task| (task.spec.container.image.reference.clone(), served.port_of(task.id).unwrap()));
+    let backends = tasks.map(|task| {
+        let older = served.older.iter().find(|older| older.tasks.contains(&task.id)).map(|older| &older.route);
+        let route = older.unwrap_or(&served.route);
+        let prefix = served.prefix.as_ref().filter(|_| older.is_none()).unwrap_or(&route.path);
+        let rest = if route.strip_path { path.strip_prefix(prefix.trim_end_matches('/')).unwrap() } else { path };
+        (task.spec.container.image.reference.clone(), served.port_of(task.id).unwrap(), rest.to_owned())
+    });
     Visit { backends: backends.collect(), is_protected: !served.route.allow.is_empty() }
 }
 
@@ -159,4 +159,31 @@ fn a_route_that_moves_twice_skips_the_version_in_between() {
     let old = [(("*.test", "/"), ("b", Target::Port(81))), (("x.test", "/api"), ("c", Target::Protected))];
     let new = [(("x.test", "/api"), ("c", Target::Redirect)), (("y.test", "/api"), ("a", Target::Port(80)))];
     assert_eq!(check(&old.into(), &new.into(), [0, 1, 2]), Ok(()));
+}
+
+#[test]
+fn a_path_that_falls_to_a_route_with_strip_path_keeps_its_tasks() {
+    for (wider, removed) in [("a", "b"), ("b", "a"), ("a", "a")] {
+        let new = Routes::from([(("x.test", "/api"), (wider, Target::Stripped))]);
+        for mut old in [Routes::new(), new.clone()] {
+            old.insert(("x.test", "/api/v1"), (removed, Target::Port(81)));
+            assert_eq!(check(&old, &new, [2, 2, 0]), Ok(()), "{old:?}");
+        }
+    }
+}
+
+#[test]
+fn a_redirect_from_or_to_a_wildcard_leads_to_the_old_tasks() {
+    let mut failures = Vec::new();
+    for (from, to) in [("y.test", "*.test"), ("*.test", "x.test")] {
+        for (old, redirecting) in SERVICES.into_iter().flat_map(|one| SERVICES.map(|other| (one, other))) {
+            let direct = Routes::from([(("y.test", "/"), (old, Target::Port(81)))]);
+            let redirected =
+                [((from, "/"), (redirecting, Target::Redirect)), ((to, "/"), ("a", Target::Port(80)))].into();
+            for (old, new) in [(&direct, &redirected), (&redirected, &direct)] {
+                failures.extend(check(old, new, [2, 0, 0]).err().map(|error| format!("{old:?} to {new:?}: {error}")));
+            }
+        }
+    }
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
 }
