@@ -529,12 +529,10 @@ pub fn document(state: &State) -> IngressDocument {
             },
             excluded: routed.handover(route).map(|one| one.excluded.clone()).unwrap_or_default(),
             prefix: predecessor.map(|old| old.route.path.clone()).or_else(|| routed.handover(route)?.prefix.clone()),
-            older: earlier::older_tasks(
-                state,
-                &key.stack,
-                predecessor.map_or(&routed.earlier, |old| &old.earlier),
-                &served,
-            ),
+            older: match predecessor {
+                Some(old) => earlier::older_tasks(state, &key.stack, &old.earlier, &old.with_own_host(&served)),
+                None => earlier::older_tasks(state, &key.stack, &routed.earlier, &served),
+            },
             route: served,
         });
     }

@@ -139,7 +139,11 @@ pub(super) fn keep_removed_paths(state: &State, document: &mut IngressDocument) 
                 && older.iter().any(is_known)
                 && let Some(served) = document.split_off(host, path)
             {
-                served.older = older;
+                // A predecessor also knows tasks that a rollback has made current again.
+                served
+                    .older
+                    .retain(|one| older.iter().all(|new| one.tasks != new.tasks && one.tasks.is_disjoint(&new.tasks)));
+                served.older.extend(older);
             }
         }
     }

@@ -76,6 +76,12 @@ impl Predecessor {
         (had_route, later)
     }
 
+    /// Behind a redirect, its tasks had another name than the one that they now serve.
+    pub(super) fn with_own_host(&self, served: &IngressRoute) -> IngressRoute {
+        let is_direct = serving_route([&self.route].into_iter(), &served.host, &self.route.path).is_some();
+        IngressRoute { host: if is_direct { served } else { &self.route }.host.clone(), ..served.clone() }
+    }
+
     /// The route for its tasks. It has its new options at once, unless they would expose those tasks or not suit them.
     pub(super) fn serves(&self, new: &IngressRoute) -> IngressRoute {
         let old = &self.route;

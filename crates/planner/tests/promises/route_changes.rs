@@ -131,8 +131,8 @@ fn check(old: &Routes, new: &Routes, versions: [u8; 3]) -> Result<(), String> {
         let is_redirected = [&before, &after].iter().any(|cluster| {
             document(&cluster.state).serving(url.0, url.1).is_some_and(|served| served.route.port.is_none())
         });
-        let targets = [&before, &after].map(|cluster| visit(cluster, (other_name(url.0), url.1)));
-        let right = || ends.iter().chain(targets.iter().filter(|_| is_redirected));
+        let targets = [&before, &after].map(|cluster| ["x.test", "y.test"].map(|host| visit(cluster, (host, url.1))));
+        let right = || ends.iter().chain(targets.iter().flatten().filter(|_| is_redirected));
         for (moment, cluster) in [("starting", &starting), ("failed", &failed), ("aborting", &aborting)] {
             let seen = visit(cluster, url);
             let is_right =
@@ -186,4 +186,18 @@ fn a_redirect_from_or_to_a_wildcard_leads_to_the_old_tasks() {
         }
     }
     assert!(failures.is_empty(), "{}", failures.join("\n"));
+}
+
+#[test]
+fn an_abort_keeps_the_port_of_old_tasks_behind_a_redirect() {
+    let old = [
+        (("x.test", "/"), ("c", Target::Port(81))),
+        (("y.test", "/"), ("b", Target::Redirect)),
+        (("y.test", "/api"), ("a", Target::Port(80))),
+    ];
+    let new = [(("*.test", "/"), ("c", Target::Stripped)), (("x.test", "/"), ("a", Target::Protected))];
+    assert_eq!(check(&old.into(), &new.into(), [2, 0, 2]), Ok(()));
+    let old = [(("*.test", "/"), ("b", Target::Port(80))), (("x.test", "/"), ("a", Target::Stripped))];
+    let new = [(("*.test", "/api"), ("c", Target::Redirect)), (("x.test", "/api"), ("a", Target::Port(81)))];
+    assert_eq!(check(&old.into(), &new.into(), [2, 0, 0]), Ok(()));
 }
