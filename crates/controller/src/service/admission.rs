@@ -18,7 +18,7 @@ use stack_planner::volumes::writers::{self, BlockedHandover};
 use stack_planner::volumes::{conflicts, reconciliation};
 use stack_planner::{Command, Entry, Service, State, is_current};
 
-use super::{Failure, ingress_checks, shipping, volumes};
+use super::{Failure, ingress_checks, route_changes, shipping, volumes};
 
 pub(super) fn check(state: &State, command: &Command) -> Result<(), Failure> {
     check_handovers(state, command)?;
@@ -27,7 +27,7 @@ pub(super) fn check(state: &State, command: &Command) -> Result<(), Failure> {
     check_restores_can_end(state, command)?;
     check_stand_ins_stay(state, command)?;
     if let Command::PutStack { spec, .. } | Command::Release { spec, .. } | Command::EditStack { spec, .. } = command {
-        ingress_checks::check_change_of_kind(state, spec, || applied(state, command))?;
+        route_changes::check(state, spec, || applied(state, command))?;
     }
     match command {
         Command::PutStack { spec, contents, .. } | Command::Release { spec, contents, services: None, .. } => {

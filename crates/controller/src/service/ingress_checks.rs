@@ -1,6 +1,5 @@
 //! Rejects routes that could not work, and explains those that do not.
 
-use std::cell::LazyCell;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
@@ -11,9 +10,7 @@ use stack_api::ingress::{ProxyRequest, ProxyStatus, RouteView};
 use stack_api::{ErrorCode, routes};
 use stack_certificates::x509;
 use stack_model::ingress::{self, IngressRoute, Tls};
-use stack_model::{
-    Content, Contents, FileKind, Milliseconds, ServiceKey, ServiceName, StackName, StackSpec, TaskSpec, Timestamp,
-};
+use stack_model::{Content, Contents, FileKind, Milliseconds, ServiceName, StackName, StackSpec, Timestamp};
 use stack_planner::State;
 use stack_planner::ingress::{are_ports_published, join_pem};
 
@@ -105,50 +102,6 @@ pub(super) fn check_stack(state: &State, spec: &StackSpec, sent: &Contents) -> R
         check_secrets(state, route, |key| content_of(state, spec, sent, key))?;
     }
     keep_authenticators(state, &spec.name, Some(spec))
-}
-
-/// Pure. While a release changes a name between HTTP and TCP, the old tasks keep only the route for `/`, and a TCP route has no
-/// logins. So further paths, logins and a route for port 80 must wait for a release that changes only routes.
-pub(super) fn check_change_of_kind(
-    state: &State,
-    spec: &StackSpec,
-    apply: impl FnOnce() -> Option<State>,
-) -> Result<(), Failure> {
-    let Some(stack) = state.stacks.get(&spec.name) else { return Ok(()) };
-    let kept = state.ingress.routes().filter_map(|(_, routed, route)| Some(&routed.predecessor(route)?.route));
-    let all = routes_of(&stack.spec).chain(kept).chain(routes_of(spec)).filter(|route| route.tls != Tls::None);
-    let has_plain = |host: &str| {
-        routes_of(&stack.spec).chain(routes_of(spec)).any(|route| route.host == host && route.tls == Tls::None)
-    };
-    let needs_http = |route: &&IngressRoute| {
-        let has_login = route.basic_auth.is_some() || route.options.forward_auth.is_some();
-        route.path != "/" || has_login || (!route.is_tcp() && has_plain(&route.host))
-    };
-    let after = LazyCell::new(apply);
-    let keeps_tasks = |name: &ServiceName| {
-        let key = ServiceKey { stack: spec.name.clone(), service: name.clone() };
-        let Some(new) = after.as_ref().and_then(|after| after.services.get(&key)) else { return true };
-        state.services.get(&key).is_some_and(|present| {
-            // A deploy is checked before its images are pinned, and again afterwards.
-            let mut task_spec = TaskSpec::clone(&new.task_spec);
-            for (image, pinned) in task_spec.container.images_mut().zip(present.task_spec.container.images()) {
-                image.digest = image.digest.take().or_else(|| pinned.digest.clone());
-            }
-            !present.rollout.is_unfinished() && *present.task_spec == task_spec
-        })
-    };
-    let loses_tasks = |host: &str| {
-        spec.services.iter().any(|(name, new)| new.ingress.iter().any(|route| route.host == host) && !keeps_tasks(name))
-    };
-    let mut changing =
-        all.clone().filter(|tcp| tcp.is_tcp() && all.clone().filter(needs_http).any(|http| http.host == tcp.host));
-    let Some(tcp) = changing.find(|tcp| loses_tasks(&tcp.host)) else { return Ok(()) };
-    let message = format!(
-        "{} has paths or logins, or a route for plain HTTP, and cannot change between HTTP and TCP while its tasks are replaced",
-        tcp.host
-    );
-    Err(Failure::new(ErrorCode::Conflict, message)
-        .with_hint("first deploy tasks that listen for both, then change only the routes"))
 }
 
 /// Pure. Rejects a new version of a stack, or its removal, if another stack would lose its authentication service.

@@ -50,6 +50,7 @@ pub mod registry;
 pub mod releases;
 mod restored_routes;
 pub mod roles;
+mod route_changes;
 mod second_writers;
 pub mod secrets;
 pub mod session;

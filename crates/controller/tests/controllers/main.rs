@@ -6,4 +6,5 @@ mod cluster;
 mod images;
 mod members;
 mod recovery;
+mod route_changes;
 mod support;

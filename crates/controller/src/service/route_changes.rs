@@ -1,0 +1,91 @@
+//! Pure. Rejects changes of routes that the old tasks of the same release could not serve safely.
+
+use std::cell::LazyCell;
+
+use stack_api::ErrorCode;
+use stack_model::ingress::{IngressRoute, Tls, serving_route};
+use stack_model::{ServiceKey, ServiceName, StackSpec, TaskSpec};
+use stack_planner::State;
+
+use super::Failure;
+use super::ingress_checks::routes_of;
+
+pub(super) fn check(state: &State, spec: &StackSpec, apply: impl FnOnce() -> Option<State>) -> Result<(), Failure> {
+    let after = LazyCell::new(apply);
+    check_change_of_kind(state, spec, |name| {
+        let key = ServiceKey { stack: spec.name.clone(), service: name.clone() };
+        after.as_ref().is_none_or(|after| keeps_tasks(state, after, &key))
+    })?;
+    let mut changed = routes_of(spec).filter(|route| has_new_login_path(state, spec, route));
+    let Some((route, login)) = changed.find_map(|route| Some((route, old_login(state, after.as_ref()?, spec, route)?)))
+    else {
+        return Ok(());
+    };
+    // Many logins answer an unknown path with their portal, and so with 200.
+    let message = format!(
+        "the old tasks of `{login}` would get the new `forward_auth.path` of {}, and might admit everyone",
+        route.url()
+    );
+    Err(Failure::new(ErrorCode::Conflict, message).with_hint("change the login and the path in separate releases, or add the new login as another service with another route"))
+}
+
+fn keeps_tasks(state: &State, after: &State, key: &ServiceKey) -> bool {
+    let Some(new) = after.services.get(key) else { return true };
+    state.services.get(key).is_some_and(|present| {
+        // A deploy is checked before its images are pinned, and again afterwards.
+        let mut task_spec = TaskSpec::clone(&new.task_spec);
+        for (image, pinned) in task_spec.container.images_mut().zip(present.task_spec.container.images()) {
+            image.digest = image.digest.take().or_else(|| pinned.digest.clone());
+        }
+        !present.rollout.is_unfinished() && *present.task_spec == task_spec
+    })
+}
+
+/// Whether an address that has a login gets a `forward_auth` with another path.
+fn has_new_login_path(state: &State, spec: &StackSpec, route: &IngressRoute) -> bool {
+    let Some((auth, stack)) = route.options.forward_auth.as_ref().zip(state.stacks.get(&spec.name)) else {
+        return false;
+    };
+    let is_same = |path: &str| path.split('?').next() == auth.path.split('?').next();
+    let old = serving_route(routes_of(&stack.spec), &route.host, &route.path);
+    old.is_some_and(|old| old.options.forward_auth.as_ref().map_or(old.basic_auth.is_some(), |old| !is_same(&old.path)))
+}
+
+/// The service of the stack that would answer a route's `forward_auth` with tasks that the release replaces.
+fn old_login<'a>(state: &State, after: &'a State, spec: &StackSpec, route: &IngressRoute) -> Option<&'a ServiceKey> {
+    let (key, index) = after.ingress.authenticator(&spec.name, route).filter(|(key, _)| key.stack == spec.name)?;
+    let routed = after.ingress.services.get(key)?;
+    let is_replaced = state.services.contains_key(key) && !keeps_tasks(state, after, key);
+    routed.predecessor(routed.routes.get(index)?).map(|old| &old.service).or(is_replaced.then_some(key))
+}
+
+/// While a release changes a name between HTTP and TCP, the old tasks keep only the route for `/`, and a TCP route has no
+/// logins. So further paths, logins and a route for port 80 must wait for a release that changes only routes.
+fn check_change_of_kind(
+    state: &State,
+    spec: &StackSpec,
+    keeps_tasks: impl Fn(&ServiceName) -> bool,
+) -> Result<(), Failure> {
+    let Some(stack) = state.stacks.get(&spec.name) else { return Ok(()) };
+    let kept = state.ingress.routes().filter_map(|(_, routed, route)| Some(&routed.predecessor(route)?.route));
+    let all = routes_of(&stack.spec).chain(kept).chain(routes_of(spec)).filter(|route| route.tls != Tls::None);
+    let has_plain = |host: &str| {
+        routes_of(&stack.spec).chain(routes_of(spec)).any(|route| route.host == host && route.tls == Tls::None)
+    };
+    let needs_http = |route: &&IngressRoute| {
+        let has_login = route.basic_auth.is_some() || route.options.forward_auth.is_some();
+        route.path != "/" || has_login || (!route.is_tcp() && has_plain(&route.host))
+    };
+    let loses_tasks = |host: &str| {
+        spec.services.iter().any(|(name, new)| new.ingress.iter().any(|route| route.host == host) && !keeps_tasks(name))
+    };
+    let mut changing =
+        all.clone().filter(|tcp| tcp.is_tcp() && all.clone().filter(needs_http).any(|http| http.host == tcp.host));
+    let Some(tcp) = changing.find(|tcp| loses_tasks(&tcp.host)) else { return Ok(()) };
+    let message = format!(
+        "{} has paths or logins, or a route for plain HTTP, and cannot change between HTTP and TCP while its tasks are replaced",
+        tcp.host
+    );
+    Err(Failure::new(ErrorCode::Conflict, message)
+        .with_hint("first deploy tasks that listen for both, then change only the routes"))
+}
