@@ -201,9 +201,20 @@ impl Ingress {
         self.services.range(first..).take_while(move |(key, _)| key.stack == stack)
     }
 
-    /// Whether a service still gets the requests of a route that `recipient` has taken from it.
+    /// Whether a service still gets the requests of a route that `recipient` has taken from it, directly or by a redirect.
     pub(crate) fn stands_in(&self, giver: &ServiceKey, recipient: &ServiceKey) -> bool {
-        self.services.get(recipient).is_some_and(|routed| routed.predecessors().any(|old| old.service == *giver))
+        let Some(own) = self.services.get(recipient) else { return false };
+        let leads_there = |route: &IngressRoute| {
+            route.port.is_none()
+                && handover::visited(self, giver, &route.host, &route.path).is_some_and(|(key, ..)| key == recipient)
+        };
+        let redirects = |routed: &RoutedService| {
+            let given =
+                routed.handovers.iter().filter(|one| one.predecessor.as_ref().is_some_and(|old| old.service == *giver));
+            given.filter_map(|one| routed.routes.get(one.route)).any(leads_there)
+        };
+        own.predecessors().any(|old| old.service == *giver)
+            || self.of_stack(&giver.stack).any(|(_, one)| redirects(one))
     }
 
     /// Whether all hosts must join a network for this service.

@@ -14,7 +14,10 @@ pub(super) fn text(pem: &Content) -> String {
 pub(super) fn identity_headers(document: &IngressDocument) -> BTreeMap<&ServiceKey, BTreeSet<String>> {
     let mut all: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
     for served in &document.routes {
-        let names = served.route.options.forward_auth.iter().flat_map(ingress::ForwardAuth::identity_headers);
+        // Older tasks still trust them when a password has replaced the login.
+        let routes = served.older.iter().map(|older| &older.route).chain([&served.route]);
+        let names =
+            routes.flat_map(|route| &route.options.forward_auth).flat_map(ingress::ForwardAuth::identity_headers);
         for name in names.filter(|name| !["authorization", "cookie"].contains(name)) {
             all.entry(&served.service).or_default().insert(name.to_owned());
         }

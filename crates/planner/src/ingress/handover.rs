@@ -5,13 +5,13 @@
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
-use stack_model::ingress::{IngressRoute, PreviousPort, Tls, serving_route};
+use stack_model::ingress::{ANY_HOST, IngressRoute, PreviousPort, Tls, serving_route};
 use stack_model::node::PROTOCOL_0_4;
 use stack_model::spec::FailureAction;
 use stack_model::{ServiceKey, ServiceSpec, StackSpec, Task, TaskId};
 
 use super::earlier::EarlierRoutes;
-use super::redirects::{final_route, redirected_to};
+use super::redirects::{final_route, redirect_target, redirected_to};
 use super::retained::{self, Address};
 use super::{Ingress, RoutedService, protection, proxied_networks};
 use crate::rollout::{is_current, stable};
@@ -93,6 +93,7 @@ impl Predecessor {
         served.allow.clone_from(if new.allows_more_than(old) { &old.allow } else { &new.allow });
         served.basic_auth = old.basic_auth.clone().or(served.basic_auth);
         served.options.forward_auth = served.options.forward_auth.take().or_else(|| old.options.forward_auth.clone());
+        protection::keep_identity_headers(&mut served, old);
         served
     }
 }
@@ -140,8 +141,9 @@ fn handover(
     let kept = predecessor.and_then(|mut predecessor| {
         let old = state.services.get(&predecessor.service)?;
         let (had_route, later) = predecessor.follow(state, old, since);
-        let is_ready =
-            is_ready && (service.spec.ingress.contains(route) || is_updated(state, &predecessor.service, old));
+        let is_ready = is_ready
+            && (service.spec.ingress.contains(route) || is_updated(state, &predecessor.service, old))
+            && !is_premature(before, state, &predecessor.service, route);
         // The leader decides how long a removed service serves. See `crate::renames`.
         let is_needed = old.removing || !(is_idle || (is_ready && !service.rollout.has_canaries()));
         let mut versions = old.rollout.stable().map(|stable| stable.version).into_iter().chain([old.version]);
@@ -167,10 +169,26 @@ fn is_updated(state: &State, key: &ServiceKey, service: &Service) -> bool {
     service.rollout.stable().is_none() || (!service.rollout.has_canaries() && state.tasks_of(key).any(serves))
 }
 
+/// Whether a redirect would take the visitors of `giver` to another service that cannot serve them yet.
+fn is_premature(before: &Ingress, state: &State, giver: &ServiceKey, route: &IngressRoute) -> bool {
+    let Some(host) = redirect_target(route) else { return false };
+    let services = || state.services_of(&giver.stack).filter(|(_, service)| !service.removing);
+    let routes: Vec<_> = services().flat_map(|(_, service)| &service.spec.ingress).collect();
+    let target = final_route(routes.into_iter(), host, &route.path).filter(|target| target.host != ANY_HOST);
+    let owner = target.and_then(|target| services().find(|(_, service)| service.spec.ingress.contains(target)));
+    target.zip(owner).is_some_and(|(target, (key, service))| {
+        let stand_in = || handover(before, state, (key, service), (0, target))?.predecessor;
+        key != giver
+            && stable::is_unproven(state, key) == Some(true)
+            && !state.tasks_of(key).any(|task| task.is_active() && task.status.ready && is_current(service, task))
+            && stand_in().is_none_or(|old| old.service != *giver)
+    })
+}
+
 type OwnedRoute<'a> = (&'a ServiceKey, &'a RoutedService, &'a IngressRoute);
 
 /// The route to tasks that the visitors of an address ended at.
-fn visited<'a>(before: &'a Ingress, key: &ServiceKey, host: &str, path: &str) -> Option<OwnedRoute<'a>> {
+pub(super) fn visited<'a>(before: &'a Ingress, key: &ServiceKey, host: &str, path: &str) -> Option<OwnedRoute<'a>> {
     let routes: Vec<_> = before.of_stack(&key.stack).flat_map(|(_, routed)| &routed.routes).collect();
     before.same_address(key, final_route(routes.into_iter(), host, path)?).next()
 }
@@ -196,8 +214,11 @@ fn replaced_dependency<'a>(
     let services = state.services_of(&key.stack).filter(|(_, service)| !service.removing && new.port.is_some());
     let users: Vec<_> = services.flat_map(|(_, service)| &service.spec.ingress).collect();
     let former = before.of_stack(&key.stack).flat_map(|(_, routed)| &routed.routes);
-    let redirected = redirected_to(&users, former, new).filter_map(|host| visited(before, key, host, &new.path));
-    let mut found = redirected.chain(users.iter().copied().filter_map(login));
+    let mut sites = redirected_to(&users, former, new).filter_map(|host| visited(before, key, host, &new.path));
+    // Of sites that are merged, none may get the visitors of another.
+    let redirected =
+        sites.next().filter(|(owner, _, old)| sites.all(|other| (other.0, other.2.port) == (owner, old.port)));
+    let mut found = redirected.into_iter().chain(users.iter().copied().filter_map(login));
     found.find(|(owner, _, old)| *owner != key && old.port.is_some() && kind(old) == kind(new))
 }
 
@@ -268,7 +289,7 @@ fn origin(
         Some(Handover { since, predecessor: Some(first), .. }) => {
             (state.revision, Some(Predecessor { until: first.until.or(Some(*since)), ..first.clone() }))
         }
-        None if has_stayed => return None,
+        None if has_stayed && (route.port.is_some() || former.port.is_none()) => return None,
         // That service has tasks that never had the route.
         Some(last) if has_unfit(last) => (state.revision, None),
         Some(_) | None => {
@@ -286,5 +307,5 @@ fn origin(
         }
     };
     let has_returned = predecessor.as_ref().is_some_and(|old| old.service == *key && kind(&old.route) == kind(route));
-    (!has_returned).then_some((since, predecessor))
+    (!has_returned || is_premature(before, state, key, route)).then_some((since, predecessor))
 }

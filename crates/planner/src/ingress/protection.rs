@@ -61,6 +61,13 @@ fn with_lost_rules(new: &IngressRoute, old: &IngressRoute) -> IngressRoute {
     route
 }
 
+/// Old tasks trust the identity headers of their version, so those must still come from the login alone.
+pub(super) fn keep_identity_headers(route: &mut IngressRoute, old: &IngressRoute) {
+    let Some((new, old)) = route.options.forward_auth.as_mut().zip(old.options.forward_auth.as_ref()) else { return };
+    let lost: Vec<_> = old.headers.iter().filter(|name| !new.headers.contains(name)).cloned().collect();
+    new.headers.extend(lost);
+}
+
 /// Whether `route`, one of `new`, opens a path that the service has protected under another name.
 pub(super) fn is_bypassed(before: &RoutedService, new: &[IngressRoute], route: &IngressRoute) -> bool {
     let old = || before.routes.iter().chain(before.former_routes().map(|former| &former.route));
@@ -158,5 +165,8 @@ pub(super) fn enforce(
             }
         }
         served.route = route;
+    }
+    for served in &mut document.routes {
+        served.older.iter().for_each(|older| keep_identity_headers(&mut served.route, &older.route));
     }
 }

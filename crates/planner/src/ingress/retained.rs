@@ -83,7 +83,8 @@ fn routes<'a>(old: &Hosts<'a>, new: &Hosts<'a>, host: &str) -> Vec<Address<'a>> 
     if declared.is_empty() && own().any(|(_, route)| route.is_tcp()) {
         return Vec::new();
     }
-    let former_targets = old.serving(host).iter().filter_map(|(_, route)| redirect_target(route));
+    let targets = |name| old.serving(name).iter().filter_map(|(_, route)| redirect_target(route));
+    let former_targets = targets(host).chain(targets(host).flat_map(targets));
     let leads_here = |(_, route): &Owned<'_>| redirect_target(route) == Some(host);
     let is_target = new.0.values().flatten().any(leads_here);
     let names = old.0.keys().chain(new.0.keys()).copied().take_while(|_| is_target);

@@ -90,3 +90,24 @@ fn a_new_name_reaches_old_tasks_only_with_their_rules() {
         assert_eq!(document(&cluster.state).routes[0].excluded.len(), excluded, "{old} -> {new}");
     }
 }
+
+#[test]
+fn old_tasks_get_their_identity_headers_only_from_the_login() {
+    let with_header = |name, header: &str| {
+        let mut spec = file(name, header, "a.test/");
+        let auth =
+            ForwardAuth { service: "login".to_owned(), headers: vec![header.to_owned()], ..ForwardAuth::default() };
+        spec.services.values_mut().for_each(|web| web.ingress[0].options.forward_auth = Some(auth.clone()));
+        spec.services.extend(file("login", "1", "login.test/").services);
+        spec
+    };
+    let headers =
+        |cluster: &Cluster| document(&cluster.state).routes.remove(1).route.options.forward_auth.unwrap().headers;
+    for name in ["web", "site"] {
+        let mut cluster = deployed(2, with_header("web", "x-user"));
+        cluster.deploy(with_header(name, "x-id"));
+        assert_eq!(headers(&cluster), ["x-id", "x-user"], "{name}");
+        cluster.settle_over_time();
+        assert_eq!(headers(&cluster), ["x-id"], "{name}");
+    }
+}

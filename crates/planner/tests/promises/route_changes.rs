@@ -201,3 +201,34 @@ fn an_abort_keeps_the_port_of_old_tasks_behind_a_redirect() {
     let new = [(("*.test", "/api"), ("c", Target::Redirect)), (("x.test", "/api"), ("a", Target::Port(81)))];
     assert_eq!(check(&old.into(), &new.into(), [2, 0, 0]), Ok(()));
 }
+
+#[test]
+fn an_abort_follows_two_redirects() {
+    let old = [(("*.test", "/"), ("c", Target::Port(81)))];
+    let new = [
+        (("*.test", "/"), ("c", Target::Redirect)),
+        (("x.test", "/"), ("c", Target::Redirect)),
+        (("y.test", "/api"), ("b", Target::Stripped)),
+    ];
+    assert_eq!(check(&old.into(), &new.into(), [2, 0, 2]), Ok(()));
+}
+
+#[test]
+fn sites_that_redirects_merge_each_keep_their_tasks() {
+    let old = [(("*.test", "/"), ("b", Target::Port(81))), (("y.test", "/"), ("c", Target::Port(80)))];
+    let mut failures = Vec::new();
+    for (one, other) in SERVICES.into_iter().flat_map(|one| SERVICES.map(|other| (one, other))) {
+        let old: Routes = old.into_iter().chain([(("x.test", "/api/v1"), ("b", Target::Port(81)))]).collect();
+        let new = [
+            (("*.test", "/"), (one, Target::Redirect)),
+            (("y.test", "/"), (other, Target::Redirect)),
+            (("x.test", "/"), ("a", Target::Port(80))),
+        ];
+        for versions in [[0; 3], [2; 3]] {
+            failures.extend(
+                check(&old, &new.into(), versions).err().map(|error| format!("{one} {other} {versions:?}: {error}")),
+            );
+        }
+    }
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
+}
