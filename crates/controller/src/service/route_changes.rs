@@ -26,7 +26,9 @@ pub(super) fn check(state: &State, spec: &StackSpec, apply: impl FnOnce() -> Opt
         "the old tasks of `{login}` would get the new `forward_auth.path` of {}, and might admit everyone",
         route.url()
     );
-    Err(Failure::new(ErrorCode::Conflict, message).with_hint("change the login and the path in separate releases, or add the new login as another service with another route"))
+    Err(Failure::new(ErrorCode::Conflict, message).with_hint(
+        "first deploy a login that answers both paths, or add the new login as another service with another route",
+    ))
 }
 
 fn keeps_tasks(state: &State, after: &State, key: &ServiceKey) -> bool {
