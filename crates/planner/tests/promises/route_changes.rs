@@ -128,11 +128,16 @@ fn check(old: &Routes, new: &Routes, versions: [u8; 3]) -> Result<(), String> {
             return Err(format!("{url:?} does not end at {ends:?}"));
         }
         // A redirect may apply at once, and lead to the tasks that its target has.
-        let is_redirected = [&before, &after].iter().any(|cluster| {
-            document(&cluster.state).serving(url.0, url.1).is_some_and(|served| served.route.port.is_none())
-        });
-        let targets = [&before, &after].map(|cluster| ["x.test", "y.test"].map(|host| visit(cluster, (host, url.1))));
-        let right = || ends.iter().chain(targets.iter().flatten().filter(|_| is_redirected));
+        let target_of = |host: &&str| {
+            let redirects = |cluster: &&Cluster| {
+                document(&cluster.state).serving(host, url.1).is_some_and(|served| served.route.port.is_none())
+            };
+            [&before, &after].iter().any(redirects).then(|| other_name(host))
+        };
+        let hops = std::iter::successors(target_of(&url.0), target_of).take(2);
+        let targets: Vec<_> =
+            hops.flat_map(|host| [&before, &after].map(|cluster| visit(cluster, (host, url.1)))).collect();
+        let (is_redirected, right) = (!targets.is_empty(), || ends.iter().chain(&targets));
         for (moment, cluster) in [("starting", &starting), ("failed", &failed), ("aborting", &aborting)] {
             let seen = visit(cluster, url);
             let is_right =
