@@ -32,7 +32,7 @@ fn short(package: &str) -> &str {
 }
 
 /// Crates that contain only logic and do no I/O.
-const PURE: &[&str] = &["oci", "units", "model", "stackfile", "planner", "leader", "dockerfile"];
+const PURE: &[&str] = &["oci", "units", "model", "stackfile", "planner", "leader", "impact", "dockerfile"];
 /// Dependencies that would give a pure crate side effects.
 const EFFECTS: &[&str] = &["tokio", "reqwest", "nix", "libc", "rand", "hyper", "axum", "openraft", "redb"];
 

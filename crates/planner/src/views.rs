@@ -1,6 +1,4 @@
 //! Pure. What is derived from states for nodes and clients, and never stored.
 
 pub mod assignment;
-pub mod events;
 pub mod removal;
-pub mod watchers;

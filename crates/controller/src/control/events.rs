@@ -5,9 +5,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
+use stack_impact::events;
 use stack_model::event::Event;
 use stack_model::node::PROTOCOL_0_3;
-use stack_planner::views::events;
 use tokio::sync::watch;
 
 use super::event_files::{self, Segment};

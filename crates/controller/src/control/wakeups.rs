@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::{Mutex, MutexGuard};
+use stack_impact::watchers::{Affected, affected};
 use stack_model::NodeId;
 use stack_planner::State;
-use stack_planner::views::watchers::{Affected, affected};
 use tokio::sync::watch;
 
 use crate::store::Store;

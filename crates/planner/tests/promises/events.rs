@@ -1,8 +1,8 @@
 //! Events describe the differences between two states.
 
+use stack_impact::events;
 use stack_model::event::EventKind;
 use stack_model::{Availability, Phase, Readiness};
-use stack_planner::views::events;
 use stack_planner::{Command, State};
 use stack_testkit::cluster::Cluster;
 use stack_testkit::specs::{service, stack, stack_name};

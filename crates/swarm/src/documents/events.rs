@@ -3,10 +3,10 @@
 use std::collections::HashMap;
 
 use bollard_stubs::models::EventMessageTypeEnum as Type;
+use stack_impact::events::between;
 use stack_model::event::{Action, EventKind, NodeAction};
 use stack_model::{FileKind, ServiceKey, ServiceSpec};
 use stack_planner::State;
-use stack_planner::views::events::between;
 
 use super::describe;
 use super::names::service_name;

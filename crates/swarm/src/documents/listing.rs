@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use serde::Serialize;
+use stack_impact::events::touched_services;
 use stack_model::ServiceKey;
-use stack_planner::views::events::touched_services;
 use stack_planner::{Service, State};
 
 use super::cluster::is_same;

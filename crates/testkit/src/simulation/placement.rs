@@ -2,11 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use stack_impact::watchers::{Affected, affected};
 use stack_model::capacity::{Capacity, GenericResource};
 use stack_model::{Node, NodeId, ServiceKey, ServiceName, ServiceSpec, Task};
 use stack_planner::networks::networks_of;
 use stack_planner::plan::rebalance;
-use stack_planner::views::watchers::{Affected, affected};
 use stack_planner::{Command, State};
 
 use super::world::World;

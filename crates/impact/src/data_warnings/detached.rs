@@ -295,7 +295,8 @@ fn no_longer_reported(state: &State, spec: &StackSpec) -> Vec<String> {
 }
 
 /// For Docker clients. Our own waits for the new tasks, which show whether the image has a `VOLUME` at the path.
-pub(crate) fn dropped_anonymous_mounts(state: &State, spec: &StackSpec) -> Vec<String> {
+#[must_use]
+pub fn dropped_anonymous_mounts(state: &State, spec: &StackSpec) -> Vec<String> {
     let has_mount =
         |service: &ServiceSpec, path: &str| service.container.mounts.iter().any(|mount| mount.target == path);
     let mut warnings = Vec::new();

@@ -7,9 +7,8 @@ use std::sync::Arc;
 use imbl::ordmap::DiffItem;
 use stack_model::event::{Action, Event, EventKind, NodeAction, UpdateProgress};
 use stack_model::{Availability, Node, NodeRole, Readiness, ServiceKey, Task};
-
-use crate::rollout::machine::UpdateState;
-use crate::state::{Service, Stack, State, StoredFile};
+use stack_planner::rollout::machine::UpdateState;
+use stack_planner::state::{Service, Stack, State, StoredFile};
 
 /// The events between two states, in causal order: user requests, then decisions, then tasks.
 #[must_use]
@@ -48,7 +47,7 @@ pub fn between(before: &State, after: &State) -> Vec<Event> {
     }
     for item in before.cluster_backups.diff(&after.cluster_backups) {
         if let DiffItem::Add(node, last) | DiffItem::Update { new: (node, last), .. } = item {
-            let node = crate::names::node_name(after, *node);
+            let node = stack_planner::names::node_name(after, *node);
             kinds.push(EventKind::ClusterBackup { node, problem: last.problem.clone() });
         }
     }
@@ -56,7 +55,8 @@ pub fn between(before: &State, after: &State) -> Vec<Event> {
         if let DiffItem::Update { old: (_, old), new: (volume, new) } = item
             && let Some(last) = new.backup.as_ref().filter(|_| old.backup != new.backup)
         {
-            let stack = crate::volumes::backups::schedule_of(after, volume).map(|(stack, _)| stack.spec.name.clone());
+            let stack =
+                stack_planner::volumes::backups::schedule_of(after, volume).map(|(stack, _)| stack.spec.name.clone());
             kinds.push(EventKind::Backup { volume: volume.clone(), stack, problem: last.problem.clone() });
         }
     }

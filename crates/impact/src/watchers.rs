@@ -5,8 +5,7 @@ use std::collections::BTreeSet;
 use imbl::ordmap::DiffItem;
 use stack_model::NodeId;
 use stack_model::node::PROTOCOL_0_3;
-
-use crate::state::State;
+use stack_planner::state::State;
 
 /// The long polls that may have a response now.
 #[derive(Debug, Clone, PartialEq, Eq)]

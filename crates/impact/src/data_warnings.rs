@@ -1,4 +1,4 @@
-//! Warnings about data that a new version of a stack leaves behind, or that its tasks will not share.
+//! Pure. Warnings about data that a new version of a stack leaves behind, or that its tasks will not share.
 
 mod canaries;
 mod detached;
@@ -10,32 +10,29 @@ mod unshared;
 
 use std::collections::BTreeMap;
 
-use stack_model::access::ObjectKind;
 use stack_model::{Contents, Origin, ServiceKey, StackSpec};
 use stack_planner::State;
 
-pub(super) use self::detached::dropped_anonymous_mounts;
-use super::Context;
+pub use self::detached::dropped_anonymous_mounts;
 
-/// For a deploy, its plan, a rollback or the update of a Docker client.
-pub(super) fn of_stack(
-    context: &Context,
+/// For a deploy, its plan, a rollback or the update of a Docker client. `sees` says whether the caller may know of a volume.
+pub fn of_stack(
     state: &State,
     (spec, contents): (&StackSpec, &Contents),
     origin: Option<&Origin>,
+    sees: &dyn Fn(&str) -> bool,
 ) -> Vec<String> {
-    let sees = |volume: &str| context.sees_object(state, ObjectKind::Volume, volume);
     let deployed = state.stacks.get(&spec.name).filter(|stack| !stack.removing).map(|stack| &*stack.spec);
     [
         unshared::relative_mounts(state, deployed, spec),
         unshared::volumes(state, deployed, spec),
         unshared::host_paths(state, deployed, spec),
-        origin.map(|origin| unshared::of_other_projects(state, spec, origin, &sees)).unwrap_or_default(),
-        detached::warnings(state, spec, origin, &sees),
-        predecessors::of_standby_copies(state, spec, &sees),
-        predecessors::still_writing(state, spec, &sees),
+        origin.map(|origin| unshared::of_other_projects(state, spec, origin, sees)).unwrap_or_default(),
+        detached::warnings(state, spec, origin, sees),
+        predecessors::of_standby_copies(state, spec, sees),
+        predecessors::still_writing(state, spec, sees),
         unshared::separated(state, spec, contents),
-        schedules::competing(state, spec, &sees),
+        schedules::competing(state, spec, sees),
         schedules::shorter_retention(deployed, spec),
         schedules::lost_standbys(deployed, spec),
         canaries::of_renames(deployed, spec),
@@ -43,7 +40,8 @@ pub(super) fn of_stack(
     .concat()
 }
 
-pub(super) fn of_scaling(state: &State, replicas: &BTreeMap<ServiceKey, u32>) -> Vec<String> {
+#[must_use]
+pub fn of_scaling(state: &State, replicas: &BTreeMap<ServiceKey, u32>) -> Vec<String> {
     let warnings = replicas.iter().filter_map(|(key, count)| {
         let old = &*state.stacks.get(&key.stack)?.spec;
         let mut new = old.clone();

@@ -1,0 +1,18 @@
+//! Warnings about data, without the volumes that the actor may not see.
+
+pub(super) use stack_impact::data_warnings::{dropped_anonymous_mounts, of_scaling};
+use stack_model::access::ObjectKind;
+use stack_model::{Contents, Origin, StackSpec};
+use stack_planner::State;
+
+use super::Context;
+
+pub(super) fn of_stack(
+    context: &Context,
+    state: &State,
+    version: (&StackSpec, &Contents),
+    origin: Option<&Origin>,
+) -> Vec<String> {
+    let sees = |volume: &str| context.sees_object(state, ObjectKind::Volume, volume);
+    stack_impact::data_warnings::of_stack(state, version, origin, &sees)
+}

@@ -1,0 +1,5 @@
+//! Pure. What a change of the state affects. Nothing here is replicated, so a correction needs no protocol gate.
+
+pub mod data_warnings;
+pub mod events;
+pub mod watchers;
