@@ -3,8 +3,8 @@
 use std::cell::LazyCell;
 
 use stack_api::ErrorCode;
-use stack_model::ingress::{IngressRoute, Tls, serving_route};
-use stack_model::{ServiceKey, ServiceName, StackSpec, TaskSpec};
+use stack_model::ingress::{ForwardAuth, IngressRoute, Tls, serving_route};
+use stack_model::{ServiceKey, ServiceName, StackName, StackSpec, TaskSpec};
 use stack_planner::State;
 
 use super::Failure;
@@ -27,7 +27,7 @@ pub(super) fn check(state: &State, spec: &StackSpec, apply: impl FnOnce() -> Opt
         route.url()
     );
     Err(Failure::new(ErrorCode::Conflict, message).with_hint(
-        "first deploy a login that answers both paths, or add the new login as another service with another route",
+        "first finish a release of the login that answers the old and the new path, or add the new login as another service with another route",
     ))
 }
 
@@ -43,21 +43,41 @@ fn keeps_tasks(state: &State, after: &State, key: &ServiceKey) -> bool {
     })
 }
 
-/// Whether an address that has a login gets a `forward_auth` with another path.
+/// Whether a route has a `forward_auth.path` that its login is not known to answer.
 fn has_new_login_path(state: &State, spec: &StackSpec, route: &IngressRoute) -> bool {
-    let Some((auth, stack)) = route.options.forward_auth.as_ref().zip(state.stacks.get(&spec.name)) else {
-        return false;
+    let Some(auth) = &route.options.forward_auth else { return false };
+    let is_same = |other: &ForwardAuth| other.path.split('?').next() == auth.path.split('?').next();
+    let asks = |stack: &StackName, other: &IngressRoute| {
+        other
+            .options
+            .forward_auth
+            .as_ref()
+            .is_some_and(|other| is_same(other) && other.key(stack) == auth.key(&spec.name))
     };
-    let is_same = |path: &str| path.split('?').next() == auth.path.split('?').next();
-    let old = serving_route(routes_of(&stack.spec), &route.host, &route.path);
-    old.is_some_and(|old| old.options.forward_auth.as_ref().map_or(old.basic_auth.is_some(), |old| !is_same(&old.path)))
+    let stack = state.stacks.get(&spec.name);
+    let old = stack.and_then(|stack| serving_route(routes_of(&stack.spec), &route.host, &route.path));
+    let is_known = match old.map(|old| (&old.options.forward_auth, &old.basic_auth)) {
+        Some((Some(old), _)) => is_same(old),
+        Some((None, Some(_))) => false,
+        // A rollback must be able to close an address that a release has opened.
+        Some((None, None)) | None => {
+            let mut history = stack.iter().flat_map(|stack| &stack.versions).flat_map(|version| &version.spec);
+            history.any(|earlier| routes_of(earlier).any(|other| asks(&spec.name, other)))
+        }
+    };
+    !is_known && !state.ingress.routes().any(|(key, _, other)| asks(&key.stack, other))
 }
 
-/// The service of the stack that would answer a route's `forward_auth` with tasks that the release replaces.
+/// The service that would answer a route's `forward_auth` with tasks that a release replaces.
 fn old_login<'a>(state: &State, after: &'a State, spec: &StackSpec, route: &IngressRoute) -> Option<&'a ServiceKey> {
-    let (key, index) = after.ingress.authenticator(&spec.name, route).filter(|(key, _)| key.stack == spec.name)?;
+    let (key, index) = after.ingress.authenticator(&spec.name, route)?;
     let routed = after.ingress.services.get(key)?;
-    let is_replaced = state.services.contains_key(key) && !keeps_tasks(state, after, key);
+    let is_replaced = state.services.get(key).is_some_and(|login| {
+        if key.stack == spec.name {
+            return !keeps_tasks(state, after, key);
+        }
+        state.tasks_of(key).any(|task| task.is_active() && task.spec.container != login.task_spec.container)
+    });
     routed.predecessor(routed.routes.get(index)?).map(|old| &old.service).or(is_replaced.then_some(key))
 }
 
