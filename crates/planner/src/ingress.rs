@@ -516,7 +516,8 @@ pub fn document(state: &State) -> IngressDocument {
     };
     for (key, routed, route) in ingress.routes() {
         let predecessor = routed.predecessor(route);
-        let served = predecessor.map_or_else(|| route.clone(), |old| old.serves(route));
+        let served = predecessor
+            .map_or_else(|| earlier::with_redirects_in_force(&routed.earlier, route.clone()), |old| old.serves(route));
         if !document.certificates.contains_key(&route.host) {
             document.certificates.extend(certificate(state, routed, &served).map(|pem| (route.host.clone(), pem)));
         }

@@ -439,14 +439,17 @@ pub(crate) fn stand<'a>(
         if keep.held {
             return stand_while_held(state, tasks, keep, needs);
         }
+        let mut is_settled = keep.status.ready;
         for other in active.iter().filter(|other| other.id != keep.id) {
             let redundant = is_current(service, other) && fits(other);
             let only_delays_drain = !other.status.ready && is_on_drained_node(state, other);
-            if keep.status.ready || redundant || only_delays_drain {
+            if keep.status.ready && fits(other) && transfers::bridges_abort(state, service, other) {
+                is_settled = false;
+            } else if keep.status.ready || redundant || only_delays_drain {
                 needs.stops.push(other.id);
             }
         }
-        return if keep.status.ready { SlotState::Settled(Some(keep)) } else { SlotState::Busy };
+        return if is_settled { SlotState::Settled(Some(keep)) } else { SlotState::Busy };
     }
     if !active.is_empty() {
         return stand_without_good_one(state, service, slot, tasks, &active, now, needs);

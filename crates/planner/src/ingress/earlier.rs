@@ -7,7 +7,8 @@ use serde::{Deserialize, Serialize};
 use stack_model::ingress::{IngressDocument, IngressRoute, OlderTasks, serving_route, wildcard_of};
 use stack_model::{ContentId, ServiceKey, StackName, Task, TaskId};
 
-use super::redirects::{final_route, redirect_target, redirected_to};
+use super::handover::is_updated;
+use super::redirects::{final_route, keep_local_redirects, redirect_target, redirected_to};
 use super::{Ingress, RoutedService};
 use crate::rollout::is_current;
 use crate::state::{Service, State};
@@ -22,6 +23,9 @@ pub struct EarlierRoutes {
     /// The outdated versions that had them, and that have tasks or may get some.
     pub versions: BTreeSet<u64>,
     pub tasks: BTreeSet<TaskId>,
+    /// They are those of the stable version, and the new version cannot serve yet.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub are_in_force: bool,
 }
 
 fn roots(routed: &RoutedService) -> BTreeMap<String, ContentId> {
@@ -57,11 +61,19 @@ pub(super) fn all(
         let others = before.of_stack(&key.stack).filter(|(other, _)| *other != key && old.is_some());
         let redirects = others.flat_map(|(_, other)| &other.routes).filter(|route| route.port.is_none());
         let (routes, roots) = (redirects.cloned().chain(routes).collect(), old.map(roots).unwrap_or_default());
-        all.push(EarlierRoutes { routes, roots, versions: versions.clone(), tasks: BTreeSet::new() });
+        all.push(EarlierRoutes {
+            routes,
+            roots,
+            versions: versions.clone(),
+            tasks: BTreeSet::new(),
+            are_in_force: false,
+        });
     }
+    let serving = stable.filter(|_| !is_updated(state, key, service));
     for earlier in &mut all {
         earlier.versions.retain(|version| versions.remove(version));
         earlier.find_tasks(&outdated);
+        earlier.are_in_force = serving.is_some_and(|stable| earlier.versions.contains(&stable.version));
     }
     all.retain(|earlier| !earlier.versions.is_empty() && !earlier.routes.is_empty());
     all
@@ -104,6 +116,15 @@ pub(super) fn older_tasks(
     earlier.iter().filter_map(|earlier| earlier.for_route(state, stack, route)).collect()
 }
 
+/// A route with the local redirects of the version that serves it.
+pub(super) fn with_redirects_in_force(earlier: &[EarlierRoutes], mut route: IngressRoute) -> IngressRoute {
+    let routes = earlier.iter().filter(|earlier| earlier.are_in_force).flat_map(|earlier| &earlier.routes);
+    if let Some(old) = final_route(routes, &route.host, &route.path).filter(|_| route.port.is_some()) {
+        keep_local_redirects(&mut route, old);
+    }
+    route
+}
+
 /// The addresses that the earlier routes of a service may have told apart, while its present ones do not.
 fn merged_addresses<'a>(
     ingress: &'a Ingress,
@@ -144,6 +165,7 @@ pub(super) fn keep_removed_paths(state: &State, document: &mut IngressDocument) 
                     .older
                     .retain(|one| older.iter().all(|new| one.tasks != new.tasks && one.tasks.is_disjoint(&new.tasks)));
                 served.older.extend(older);
+                served.route = with_redirects_in_force(&routed.earlier, served.route.clone());
             }
         }
     }

@@ -10,10 +10,11 @@ use stack_model::node::PROTOCOL_0_4;
 use stack_model::spec::FailureAction;
 use stack_model::{ServiceKey, ServiceSpec, StackSpec, Task, TaskId};
 
-use super::earlier::EarlierRoutes;
-use super::redirects::{final_route, redirect_target, redirected_to};
+use super::earlier::{EarlierRoutes, with_redirects_in_force};
+use super::redirects::{final_route, keep_local_redirects, redirect_target, redirected_to};
 use super::retained::{self, Address};
 use super::{Ingress, RoutedService, protection, proxied_networks};
+use crate::rollout::transfers::has_ready_task;
 use crate::rollout::{is_current, stable};
 use crate::state::{Service, State};
 use crate::volumes::reconciliation::is_same_spec;
@@ -43,6 +44,9 @@ pub struct Predecessor {
     pub previous: Option<PreviousPort>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub earlier: Vec<EarlierRoutes>,
+    /// The revision at which it got the route, if it has tasks from before.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub from: Option<u64>,
     /// The revision at which it lost the route, if that has moved again since.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub until: Option<u64>,
@@ -60,7 +64,7 @@ fn kind(route: &IngressRoute) -> [bool; 3] {
 
 impl Predecessor {
     fn had_route(&self, version: u64, since: u64) -> bool {
-        version < self.until.unwrap_or(since) || self.restarts.contains(&version)
+        (self.from.unwrap_or(0)..self.until.unwrap_or(since)).contains(&version) || self.restarts.contains(&version)
     }
 
     /// Returns its tasks that had the route before the revision `since`, and its others.
@@ -94,7 +98,8 @@ impl Predecessor {
         served.basic_auth = old.basic_auth.clone().or(served.basic_auth);
         served.options.forward_auth = served.options.forward_auth.take().or_else(|| old.options.forward_auth.clone());
         protection::keep_identity_headers(&mut served, old);
-        served
+        keep_local_redirects(&mut served, old);
+        with_redirects_in_force(&self.earlier, served)
     }
 }
 
@@ -141,6 +146,7 @@ fn handover(
     let kept = predecessor.and_then(|mut predecessor| {
         let old = state.services.get(&predecessor.service)?;
         let (had_route, later) = predecessor.follow(state, old, since);
+        // A removed path may have become another one of its service.
         let is_ready = is_ready
             && (service.spec.ingress.contains(route) || is_updated(state, &predecessor.service, old))
             && !is_premature(before, state, &predecessor.service, route);
@@ -163,10 +169,9 @@ fn handover(
     is_unfinished.then_some(Handover { route: index, since, predecessor, excluded, prefix: None })
 }
 
-/// A removed path may have become another one of its service, so it stays until the new version of that can serve.
-fn is_updated(state: &State, key: &ServiceKey, service: &Service) -> bool {
-    let serves = |task: &Task| task.is_active() && task.status.ready && is_current(service, task);
-    service.rollout.stable().is_none() || (!service.rollout.has_canaries() && state.tasks_of(key).any(serves))
+/// Whether the newest version of a service can serve all its requests.
+pub(super) fn is_updated(state: &State, key: &ServiceKey, service: &Service) -> bool {
+    service.rollout.stable().is_none() || (!service.rollout.has_canaries() && has_ready_task(state, key, service))
 }
 
 /// Whether a redirect would take the visitors of `giver` to another service that cannot serve them yet.
@@ -180,7 +185,7 @@ fn is_premature(before: &Ingress, state: &State, giver: &ServiceKey, route: &Ing
         let stand_in = || handover(before, state, (key, service), (0, target))?.predecessor;
         key != giver
             && stable::is_unproven(state, key) == Some(true)
-            && !state.tasks_of(key).any(|task| task.is_active() && task.status.ready && is_current(service, task))
+            && !has_ready_task(state, key, service)
             && stand_in().is_none_or(|old| old.service != *giver)
     })
 }
@@ -290,15 +295,14 @@ fn origin(
             (state.revision, Some(Predecessor { until: first.until.or(Some(*since)), ..first.clone() }))
         }
         None if has_stayed && (route.port.is_some() || former.port.is_none()) => return None,
-        // That service has tasks that never had the route.
-        Some(last) if has_unfit(last) => (state.revision, None),
-        Some(_) | None => {
+        last => {
             let predecessor = |port| Predecessor {
                 service: owner.clone(),
                 port,
                 route: routed.for_tasks(former),
                 previous: routed.previous_ports.get(&port).cloned(),
                 earlier: routed.earlier.clone(),
+                from: last.filter(|last| has_unfit(last)).map(|last| last.since),
                 until: None,
                 restarts: BTreeSet::new(),
                 networks: BTreeSet::new(),
@@ -306,6 +310,13 @@ fn origin(
             (state.revision, former.port.map(predecessor))
         }
     };
-    let has_returned = predecessor.as_ref().is_some_and(|old| old.service == *key && kind(&old.route) == kind(route));
+    let service = state.services.get(key)?;
+    let has_returned = predecessor.as_ref().is_some_and(|old| {
+        let is_unfit =
+            |task: &Task| task.is_active() && !is_current(service, task) && !old.had_route(task.spec_version, since);
+        old.service == *key
+            && kind(&old.route) == kind(route)
+            && (route.port.is_none() || !state.tasks_of(key).any(is_unfit))
+    });
     (!has_returned || is_premature(before, state, key, route)).then_some((since, predecessor))
 }

@@ -1,6 +1,6 @@
 //! Pure. Follows the redirects between host names.
 
-use stack_model::ingress::{ANY_HOST, IngressRoute, serving_route};
+use stack_model::ingress::{ANY_HOST, IngressRoute, Replacement, serving_route};
 
 /// Redirects may form a loop.
 const MAX_HOPS: usize = 4;
@@ -35,4 +35,18 @@ pub(super) fn redirected_to<'a, 'b: 'a>(
     let has_wildcard = redirects.iter().any(|route| route.host.starts_with('*'));
     let hosts = redirects.into_iter().chain(former.take_while(move |_| has_wildcard)).map(|route| route.host.as_str());
     hosts.filter(move |host| serving_route(routes.iter().copied(), host, &target.path).is_some_and(leads_there))
+}
+
+/// A redirect to a path of the same site suits only its own version. One to a URL applies at once, because the old rule of one
+/// site and the new rule of another could form a loop.
+pub(super) fn keep_local_redirects(route: &mut IngressRoute, old: &IngressRoute) {
+    let is_local = |rule: &Replacement| !rule.matches_url && !rule.to.contains("//");
+    let [new_rules, old_rules] = [&*route, old].map(|one| one.options.redirects.iter().filter(|rule| is_local(rule)));
+    if !new_rules.eq(old_rules) {
+        let rules = &mut route.options.redirects;
+        let added: Vec<_> =
+            rules.extract_if(.., |rule| !is_local(rule) && !old.options.redirects.contains(rule)).collect();
+        let kept = old.options.redirects.iter().filter(|rule| is_local(rule) || rules.contains(rule));
+        *rules = added.into_iter().chain(kept.cloned()).collect();
+    }
 }

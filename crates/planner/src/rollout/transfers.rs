@@ -27,10 +27,10 @@ pub fn awaited<'a>(state: &'a State, key: &'a ServiceKey, service: &'a Service) 
         })
     };
     let cannot_serve = |other: &&'a ServiceKey| {
-        let is_done = state.services.get(*other).is_some_and(|new| {
-            let is_ready = |task: &Task| task.is_active() && task.status.ready && is_current(new, task);
-            !new.rollout.is_unfinished() && state.tasks_of(other).any(is_ready)
-        });
+        let is_done = state
+            .services
+            .get(*other)
+            .is_some_and(|new| !new.rollout.is_unfinished() && has_ready_task(state, other, new));
         let but_this = |third: &ServiceKey| if third == key { Vec::new() } else { gives_to(third) };
         (!is_done && !waits_for_this(vec![*other]))
             || is_ahead(state, (key, service), other)
@@ -44,7 +44,28 @@ fn is_ahead(state: &State, (key, service): (&ServiceKey, &Service), other: &Serv
     state.ingress.stands_in(key, other)
         && !service.rollout.has_canaries()
         && state.services.get(other).is_some_and(|new| !new.rollout.is_gated() && !new.rollout.has_canaries())
-        && state.tasks_of(key).any(|task| task.is_active() && task.status.ready && is_current(service, task))
+        && has_ready_task(state, key, service)
+}
+
+/// Whether a task of the service's current version is ready.
+pub(crate) fn has_ready_task(state: &State, key: &ServiceKey, service: &Service) -> bool {
+    state.tasks_of(key).any(|task| task.is_active() && task.status.ready && is_current(service, task))
+}
+
+/// Whether a task of an aborted version serves a route for a service that is on its way back. The tasks of the restored version
+/// may have run all along, so no rollout holds this one.
+pub(super) fn bridges_abort(state: &State, service: &Service, task: &Task) -> bool {
+    let is_starting = |(other, new): (&ServiceKey, &Service)| {
+        *other != task.service
+            && state.ingress.stands_in(&task.service, other)
+            && !(new.is_idle() || new.rollout.is_frozen() || new.unplaced.is_some())
+            && !has_ready_task(state, other, new)
+            && awaited(state, other, new).is_none()
+    };
+    service.rollout.is_requested_rollback()
+        && task.status.ready
+        && !is_current(service, task)
+        && state.services_of(&task.service.stack).any(is_starting)
 }
 
 /// Whether an old task is the only one that serves a route for a service that is behind, and so stays beside its successor.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use stack_model::ingress::{ForwardAuth, IngressRoute, RouteProtocol};
+use stack_model::ingress::{ForwardAuth, IngressRoute, Replacement, RouteProtocol};
 use stack_model::release::RolloutAction;
 use stack_model::spec::{FailureAction, RestartCondition};
 use stack_model::{Availability, Phase};
@@ -343,4 +343,32 @@ fn the_redirect_of_another_stack_selects_no_port_of_old_tasks() {
     cluster.settle_over_time();
     cluster.deploy(stack("app", [("web", version("new", &routes))]));
     assert_eq!(backends(&cluster, "b.test", "/"), ["old 80 http /"]);
+}
+
+#[test]
+fn a_redirect_within_a_site_waits_for_the_version_that_has_its_target() {
+    let release = |name: &str, tag: &str| {
+        let rule = |pattern: &str, to| Replacement { pattern: pattern.to_owned(), to, ..Replacement::default() };
+        let mut route = IngressRoute::new("a.test", 80);
+        route.options.redirects = vec![rule("^/help$", format!("https://{tag}.test")), rule("^/$", format!("/{tag}"))];
+        stack("app", [(name, version(tag, &[route]).replicas(1))])
+    };
+    let targets = |cluster: &Cluster| {
+        let rules = document(&cluster.state).serving("a.test", "/").unwrap().route.options.redirects.clone();
+        Vec::from_iter(rules.into_iter().map(|rule| rule.to))
+    };
+    for names in [["web", "web"], ["web", "site"], ["site", "site"], ["site", "web"]] {
+        let mut cluster = deployed(2, release("web", "old"));
+        for (name, tag) in names.into_iter().zip(["bad", "worse"]) {
+            cluster.deploy(release(name, tag));
+            end_newest(&mut cluster, &format!("app/{name}"), Phase::Failed);
+            assert_eq!(targets(&cluster), [&format!("https://{tag}.test"), "/old"], "{names:?}");
+        }
+        let mut aborted = cluster.clone();
+        control(&mut aborted, RolloutAction::Abort).unwrap();
+        assert_eq!(targets(&aborted), ["https://old.test", "/old"], "{names:?}");
+        cluster.deploy(release(names[1], "good"));
+        cluster.settle_over_time();
+        assert_eq!(targets(&cluster), ["https://good.test", "/good"], "{names:?}");
+    }
 }

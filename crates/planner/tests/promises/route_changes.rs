@@ -117,6 +117,7 @@ fn check(old: &Routes, new: &Routes, versions: [u8; 3]) -> Result<(), String> {
     settle_with_broken(&mut failed, SERVICES[0]);
     let mut aborting = failed.clone();
     let is_aborted = control(&mut aborting, RolloutAction::Abort).is_ok();
+    let unplanned = aborting.clone();
     aborting.decide();
     let mut aborted = aborting.clone();
     [&mut aborted, &mut finished].into_iter().for_each(Cluster::settle_over_time);
@@ -138,7 +139,9 @@ fn check(old: &Routes, new: &Routes, versions: [u8; 3]) -> Result<(), String> {
         let targets: Vec<_> =
             hops.flat_map(|host| [&before, &after].map(|cluster| visit(cluster, (host, url.1)))).collect();
         let (is_redirected, right) = (!targets.is_empty(), || ends.iter().chain(&targets));
-        for (moment, cluster) in [("starting", &starting), ("failed", &failed), ("aborting", &aborting)] {
+        for (moment, cluster) in
+            [("starting", &starting), ("failed", &failed), ("aborted", &unplanned), ("aborting", &aborting)]
+        {
             let seen = visit(cluster, url);
             let is_right =
                 |backend| right().any(|one| one.backends.contains(backend) && seen.is_protected >= one.is_protected);
@@ -236,4 +239,15 @@ fn sites_that_redirects_merge_each_keep_their_tasks() {
         }
     }
     assert!(failures.is_empty(), "{}", failures.join("\n"));
+}
+
+#[test]
+fn an_abort_keeps_a_new_task_until_the_service_that_it_replaced_is_back() {
+    let old = [
+        (("*.test", "/api"), ("b", Target::Port(81))),
+        (("y.test", "/"), ("a", Target::Stripped)),
+        (("y.test", "/api/v1"), ("c", Target::Port(81))),
+    ];
+    let new = [(("x.test", "/"), ("c", Target::Stripped)), (("y.test", "/"), ("a", Target::Redirect))];
+    assert_eq!(check(&old.into(), &new.into(), [2, 0, 2]), Ok(()));
 }
