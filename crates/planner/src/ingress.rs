@@ -8,6 +8,7 @@ pub mod protection;
 mod redirects;
 pub(crate) mod restore;
 mod retained;
+pub mod secrets;
 pub mod substitutes;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -161,6 +162,13 @@ impl Ingress {
 
     pub fn routes(&self) -> impl Iterator<Item = (&ServiceKey, &RoutedService, &IngressRoute)> + Clone {
         self.services.iter().flat_map(|(key, routed)| routed.routes.iter().map(move |route| (key, routed, route)))
+    }
+
+    /// The former routes of a stack whose rules stay for its old tasks.
+    pub fn kept_routes<'a>(&'a self, stack: &StackName) -> impl Iterator<Item = &'a IngressRoute> + use<'a> {
+        self.of_stack(stack).flat_map(|(_, routed)| {
+            routed.predecessors().map(|old| &old.route).chain(routed.former_routes().map(|former| &former.route))
+        })
     }
 
     /// The service that answers the `forward_auth` of a stack's route, and the index of its own route.
@@ -357,6 +365,9 @@ pub(crate) fn track(before: &State, state: &mut State) {
             changed.extend((has_come_or_gone && is_routed(&task.service)).then(|| task.service.clone()));
             stacks.insert(&task.service.stack);
         }
+        if before.secrets.diff(&state.secrets).next().is_some() {
+            stacks.extend(state.stacks.keys());
+        }
         let routed = stacks.into_iter().flat_map(|stack| state.ingress.of_stack(stack));
         changed.extend(routed.filter(|(_, routed)| routed.is_in_transition()).map(|(key, _)| key.clone()));
     }
@@ -418,10 +429,13 @@ fn routed(before: &Ingress, state: &State, key: &ServiceKey, service: &Service) 
     };
     let has_ports = routes.iter().any(|route| route.port.is_some());
     let former = handovers.iter().filter_map(|handover| Some(&handover.predecessor.as_ref()?.route));
+    let kept = former.clone().flat_map(|route| route.tls.secrets().chain(&route.basic_auth));
+    let updated = kept.filter_map(|name| Some((name.clone(), secrets::newest(state, &key.stack, name)?)));
+    let declared = routes.iter().flat_map(IngressRoute::secrets).filter_map(content);
     let routed = RoutedService {
         routes: routes.clone(),
         networks: if has_ports { proxied_networks(state, key, service) } else { BTreeSet::new() },
-        secrets: routes.iter().chain(former).flat_map(IngressRoute::secrets).filter_map(content).collect(),
+        secrets: former.flat_map(IngressRoute::secrets).filter_map(content).chain(updated).chain(declared).collect(),
         has_canaries: service.rollout.has_canaries(),
         is_stopped: service.stopped || service.spec.mode.slots() == Some(0),
         previous_ports: routes

@@ -137,14 +137,19 @@ pub(crate) fn begin(
         before.as_ref().and_then(|stack| stack.versions.last()).filter(|last| now.since(last.time) < BATCH_WINDOW);
     let continued = last.and_then(|last| last.release.clone());
     let continued = continued.filter(|last| options.batch && last.batch && last.services.is_disjoint(&services));
-    let mut inherited = BTreeSet::new();
+    let (mut inherited, mut atomic) = (BTreeSet::new(), options.atomic);
     if let Some(last) = &continued {
         services.extend(last.services.iter().cloned());
     } else if let Some(last) = before.as_mut().and_then(|stack| stack.release_in_progress_mut()) {
         // Its rollouts go on, so the new release answers for them.
         inherited.extend(last.services.difference(&services).filter(|_| options.atomic && evidence.is_some()).cloned());
         services.extend(last.services.iter().cloned());
-        let reason = Some(format!("release {revision} started before it ended"));
+        // A job that renews a certificate knows nothing of the deploy that it meets.
+        let was_atomic = last.atomic && evidence.is_some();
+        atomic |= was_atomic && options.kind == ReleaseKind::FileUpdate;
+        let is_unguarded = was_atomic && !atomic && options.kind != ReleaseKind::Rollback;
+        let consequence = if is_unguarded { ", and is not atomic: a failure will not be rolled back" } else { "" };
+        let reason = Some(format!("release {revision} started before it ended{consequence}"));
         let unproven = last.services.clone();
         last.end(Verdict { outcome: ReleaseOutcome::Superseded, reason, failed_service: None, unproven }, now);
         last.successor = Some(revision);
@@ -167,7 +172,7 @@ pub(crate) fn begin(
         kind: options.kind,
         message: options.message,
         commit: options.commit,
-        atomic: options.atomic,
+        atomic,
         min_ready: options.min_ready.unwrap_or(DEFAULT_MIN_READY),
         batch: options.batch,
         is_first: before.is_none() || continued.as_ref().is_some_and(|last| last.is_first),

@@ -12,6 +12,7 @@ use stack_certificates::x509;
 use stack_model::ingress::{self, IngressRoute, Tls};
 use stack_model::{Content, Contents, FileKind, Milliseconds, ServiceName, StackName, StackSpec, Timestamp};
 use stack_planner::State;
+use stack_planner::ingress::secrets::last_external_name;
 use stack_planner::ingress::{are_ports_published, join_pem};
 
 use super::{Context, Failure};
@@ -143,10 +144,9 @@ pub(super) fn check_partial(
 pub(super) fn check_update(state: &State, kind: FileKind, name: &str, content: &Content) -> Result<(), Failure> {
     let none = Contents::new();
     for spec in state.stacks.values().map(|stack| &stack.spec).filter(|_| kind == FileKind::Secret) {
-        let is_updated = |key: &String| {
-            spec.secrets.get(key).is_some_and(|file| file.external && file.name.as_ref().unwrap_or(key) == name)
-        };
-        for route in routes_of(spec).filter(|route| route.secrets().any(is_updated)) {
+        let is_updated = |key: &String| last_external_name(state, &spec.name, key) == Some(name);
+        let kept = state.ingress.kept_routes(&spec.name);
+        for route in routes_of(spec).chain(kept).filter(|route| route.secrets().any(is_updated)) {
             check_secrets(state, route, |key| {
                 if is_updated(key) { Some(content) } else { content_of(state, spec, &none, key) }
             })?;

@@ -12,6 +12,7 @@ use stack_model::{
 };
 
 use crate::apply::stamps;
+use crate::ingress::secrets::external_name;
 use crate::rejected::Rejected;
 use crate::state::{State, StoredFile};
 
@@ -29,7 +30,7 @@ pub(crate) enum Pinned {
 
 /// Resolves the content of external files, and checks that the content of all others is available.
 pub(crate) fn settle(state: &State, spec: &mut StackSpec, contents: &Contents, pinned: Pinned) -> Result<(), Rejected> {
-    let stack = spec.name.clone();
+    let (stack, passwords) = (spec.name.clone(), returning_passwords(state, spec));
     for kind in KINDS {
         for (key, file) in spec.files_mut(kind) {
             if file.external {
@@ -42,7 +43,9 @@ pub(crate) fn settle(state: &State, spec: &mut StackSpec, contents: &Contents, p
                         let mut mounted = state.services_of(&stack).flat_map(|(_, service)| &service.task_spec.files);
                         mounted.any(|one| (one.kind, &one.name, &one.content) == (kind, name, id))
                     }
-                    Pinned::All => state.contents.contains_key(id),
+                    Pinned::All => {
+                        state.contents.contains_key(id) && !(kind == FileKind::Secret && passwords.contains(key))
+                    }
                 };
                 file.content = file.content.take().filter(is_kept).or_else(|| Some(found.content.clone()));
             }
@@ -53,6 +56,17 @@ pub(crate) fn settle(state: &State, spec: &mut StackSpec, contents: &Contents, p
         }
     }
     Ok(())
+}
+
+/// The keys of the external `basic_auth` secrets that the stack does not read at present. Their updates were no releases of it, so
+/// a rollback must not undo them.
+fn returning_passwords(state: &State, spec: &StackSpec) -> BTreeSet<String> {
+    let present = state.stacks.get(&spec.name).filter(|_| state.controllers_support(PROTOCOL_0_4));
+    let Some(present) = present.map(|stack| &stack.spec) else { return BTreeSet::new() };
+    let read = present.services.values().flat_map(|service| service.file_keys(FileKind::Secret));
+    let read: BTreeSet<_> = read.filter_map(|key| external_name(present, key)).collect();
+    let keys = spec.services.values().flat_map(|service| &service.ingress).flat_map(|route| &route.basic_auth);
+    keys.filter(|key| external_name(spec, key).is_some_and(|name| !read.contains(name))).cloned().collect()
 }
 
 /// The secrets and configs mounted in a service's tasks.

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use stack_model::ingress::{ANY_HOST, IngressDocument, IngressRoute, serving_route, wildcard_of};
 use stack_model::{ContentId, ServiceKey, StackName, Task, TaskId};
 
-use super::{Ingress, RoutedService};
+use super::{Ingress, RoutedService, secrets};
 use crate::rollout::is_current;
 use crate::state::State;
 
@@ -31,6 +31,10 @@ impl Protection {
     /// `None` once no task relies on it.
     pub(super) fn renewed(mut self, state: &State, key: &ServiceKey, routed: &RoutedService) -> Option<Self> {
         let service = state.services.get(key)?;
+        for FormerRoute { route, users } in &mut self.routes {
+            let newest = route.basic_auth.as_ref().and_then(|name| secrets::newest(state, &key.stack, name));
+            *users = newest.or_else(|| users.take());
+        }
         let may_serve = |task: &&Task| task.is_active() || (task.status.ready && task.holds_its_node());
         let is_old = |task: &&Task| task.spec_version < self.since && !is_current(service, task);
         self.tasks = state.tasks_of(key).filter(may_serve).filter(is_old).map(|task| task.id).collect();

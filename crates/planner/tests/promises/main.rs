@@ -43,6 +43,7 @@ mod releases;
 mod renames;
 mod rollbacks;
 mod route_changes;
+mod route_secrets;
 mod schedules;
 mod services;
 mod shared_volumes;
