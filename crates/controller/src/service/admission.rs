@@ -8,7 +8,7 @@ use stack_model::access::ObjectKind;
 use stack_model::node::{PROTOCOL_0_2, PROTOCOL_0_3, PROTOCOL_0_4};
 use stack_model::release::ReleaseKind;
 use stack_model::spec::Protocol;
-use stack_model::{Availability, Contents, NodeRole, ServiceKey, Slot, StackSpec, Task};
+use stack_model::{Availability, Contents, NodeRole, ServiceKey, Slot, StackSpec, Task, Timestamp};
 use stack_planner::access::{AccessChange, owners};
 use stack_planner::protocol::{self, MinProtocol};
 use stack_planner::release::ReleaseOptions;
@@ -20,7 +20,8 @@ use stack_planner::{Command, Entry, Service, State, is_current};
 
 use super::{Failure, ingress_checks, route_changes, shipping, volumes};
 
-pub(super) fn check(state: &State, command: &Command) -> Result<(), Failure> {
+/// The time of the state is that of its last entry, which may be long before `now`.
+pub(super) fn check(state: &State, command: &Command, now: Timestamp) -> Result<(), Failure> {
     check_handovers(state, command)?;
     check_working_replicas_stay(state, command)?;
     check_atomic(state, command)?;
@@ -31,15 +32,17 @@ pub(super) fn check(state: &State, command: &Command) -> Result<(), Failure> {
     }
     match command {
         Command::PutStack { spec, contents, .. } | Command::Release { spec, contents, services: None, .. } => {
-            stack(state, spec, contents)
+            stack(state, spec, contents, now)
         }
         Command::Release { spec, contents, services: Some(services), .. } => {
             ingress_checks::check_partial(state, spec, |name| services.contains(name))?;
-            stack(state, spec, contents)
+            stack(state, spec, contents, now)
         }
-        Command::EditStack { spec, .. } => stack(state, spec, &Contents::new()),
+        Command::EditStack { spec, .. } => stack(state, spec, &Contents::new(), now),
         Command::RemoveStack { stack } => ingress_checks::keep_authenticators(state, stack, None),
-        Command::UpdateFile { kind, name, content, .. } => ingress_checks::check_update(state, *kind, name, content),
+        Command::UpdateFile { kind, name, content, .. } => {
+            ingress_checks::check_update(state, *kind, name, content, now)
+        }
         Command::UpdateNode { id, availability: Some(Availability::Drain), .. } => {
             let mut tasks = state.newer_tasks().filter(|task| task.node == *id);
             tasks.try_for_each(|task| Ok(reconciliation::check_replaceable(state, &task.service)?))
@@ -272,7 +275,7 @@ fn check_volume_names(state: &State, spec: &StackSpec) -> Result<(), Failure> {
     Ok(())
 }
 
-fn stack(state: &State, spec: &StackSpec, contents: &Contents) -> Result<(), Failure> {
+fn stack(state: &State, spec: &StackSpec, contents: &Contents, now: Timestamp) -> Result<(), Failure> {
     check_volume_names(state, spec)?;
     require_on_nodes(state, protocol::for_nodes(spec))?;
     shipping::check(state, spec)?;
@@ -282,7 +285,7 @@ fn stack(state: &State, spec: &StackSpec, contents: &Contents) -> Result<(), Fai
         return Err(Failure::new(ErrorCode::Conflict, message)
             .with_hint("publish another port, or let the release of that stack end"));
     }
-    ingress_checks::check_stack(state, spec, contents)?;
+    ingress_checks::check_stack(state, spec, contents, now)?;
     volumes::keep_volume_options(state, spec)?;
     volumes::keep_per_replica_data(state, spec)
 }

@@ -20,6 +20,8 @@ use crate::control::proxies;
 
 /// A certificate from a secret is reported this long before it expires.
 const EXPIRY_WARNING: Milliseconds = Milliseconds::from_seconds(14 * 86_400);
+/// How far the clock of a certificate's issuer may be ahead.
+const CLOCK_SKEW: Milliseconds = Milliseconds::from_seconds(60);
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 /// `stack doctor` looks up at most this many names, those with failed orders first.
 const MAX_LOOKUPS: usize = 48;
@@ -31,7 +33,7 @@ pub(super) fn routes_of(spec: &StackSpec) -> impl Iterator<Item = &IngressRoute>
 
 /// Pure. Checks the certificate and the users of a route. Secrets without a content are left to `apply`.
 fn check_secrets<'a>(
-    state: &State,
+    (state, now): (&State, Timestamp),
     route: &IngressRoute,
     content: impl Fn(&String) -> Option<&'a Content>,
 ) -> Result<(), Failure> {
@@ -55,8 +57,14 @@ fn check_secrets<'a>(
                     && stack_planner::ingress::certificate(state, routed, other).as_ref() == Some(&pem)
             })
         };
-        if x509::validity(&pem).is_ok_and(|(_, end)| end < state.time) && !is_served() {
-            return Err(invalid(certificate, "the certificate has expired".to_owned()).with_hint("use a current one"));
+        let problem = match x509::validity(&pem) {
+            Ok((_, end)) if end < now => Some("the certificate has expired"),
+            Ok((start, _)) if start > now + CLOCK_SKEW => Some("the certificate is not yet valid"),
+            Ok(_) | Err(_) => None,
+        };
+        if let Some(problem) = problem.filter(|_| !is_served()) {
+            return Err(invalid(certificate, problem.to_owned())
+                .with_hint("use a current one, or correct the controllers' clocks"));
         }
     }
     if let Some((name, roots)) = route.options.backend_ca.as_ref().and_then(|name| Some((name, content(name)?))) {
@@ -78,7 +86,7 @@ fn content_of<'a>(state: &'a State, spec: &StackSpec, sent: &'a Contents, key: &
 }
 
 /// Pure. The admission of a stack's routes.
-pub(super) fn check_stack(state: &State, spec: &StackSpec, sent: &Contents) -> Result<(), Failure> {
+pub(super) fn check_stack(state: &State, spec: &StackSpec, sent: &Contents, now: Timestamp) -> Result<(), Failure> {
     for route in routes_of(spec) {
         let missing = |what: &str| {
             Failure::new(ErrorCode::Conflict, format!("{} needs {what}, and the cluster has none", route.url()))
@@ -100,7 +108,7 @@ pub(super) fn check_stack(state: &State, spec: &StackSpec, sent: &Contents) -> R
                 missing(&format!("a route to `{key}` for its `forward_auth`")).with_hint("deploy that stack first")
             );
         }
-        check_secrets(state, route, |key| content_of(state, spec, sent, key))?;
+        check_secrets((state, now), route, |key| content_of(state, spec, sent, key))?;
     }
     keep_authenticators(state, &spec.name, Some(spec))
 }
@@ -141,13 +149,19 @@ pub(super) fn check_partial(
 }
 
 /// Pure. The admission of the new content of an external secret.
-pub(super) fn check_update(state: &State, kind: FileKind, name: &str, content: &Content) -> Result<(), Failure> {
+pub(super) fn check_update(
+    state: &State,
+    kind: FileKind,
+    name: &str,
+    content: &Content,
+    now: Timestamp,
+) -> Result<(), Failure> {
     let none = Contents::new();
     for spec in state.stacks.values().map(|stack| &stack.spec).filter(|_| kind == FileKind::Secret) {
         let is_updated = |key: &String| last_external_name(state, &spec.name, key) == Some(name);
         let kept = state.ingress.kept_routes(&spec.name);
         for route in routes_of(spec).chain(kept).filter(|route| route.secrets().any(is_updated)) {
-            check_secrets(state, route, |key| {
+            check_secrets((state, now), route, |key| {
                 if is_updated(key) { Some(content) } else { content_of(state, spec, &none, key) }
             })?;
         }
@@ -344,6 +358,19 @@ mod tests {
         let status =
             ProxyStatus { problem: Some(format!("{}: timeout", proxies::UNREACHABLE)), ..ProxyStatus::default() };
         assert_eq!(of_proxy(&status)[0].remedy.as_deref(), Some("start `stackd` there"));
+    }
+
+    #[test]
+    fn a_certificate_is_accepted_only_while_it_is_valid() {
+        let day = |number: u64| Timestamp((20_000 + number) * DAY);
+        let pem = x509::issue(&x509::new_ca("test", day(0)).unwrap(), "a.test", day(30)).unwrap();
+        let tls = Tls::Secret { certificate: "site".to_owned(), key: None };
+        let route = IngressRoute { tls, ..IngressRoute::new("a.test", 80) };
+        let check =
+            |now| check_secrets((&State::default(), day(now)), &route, |_| Some(&pem)).map_err(|error| error.0.message);
+        assert!(check(1).unwrap_err().ends_with("is not yet valid"));
+        assert_eq!(check(30), Ok(()));
+        assert!(check(200).unwrap_err().ends_with("has expired"));
     }
 
     #[test]

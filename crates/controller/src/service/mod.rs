@@ -220,7 +220,7 @@ impl Context {
         access::authorize_command(&self.actor, command)?;
         self.authorize_content(state, command)?;
         validation::check(state, command)?;
-        admission::check(state, command)?;
+        admission::check(state, command, self.store.time())?;
         Ok(self.store.check(command)?)
     }
 
