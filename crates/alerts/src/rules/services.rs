@@ -266,8 +266,11 @@ impl Subject<'_> {
     fn refused_route(&self) -> Option<Finding> {
         let refusing = Some(&self.state.alerts.refusing_upstreams).filter(|_| self.status.desired > 0)?;
         let route = self.service.spec.ingress.iter().find(|route| refusing.contains_key(&route.upstream(self.key)))?;
-        let hint =
-            format!("see `stack logs {}`; it must listen on 0.0.0.0, and a health check would restart it", self.key);
+        let tls = if route.options.backend_ca.is_some() { " with a certificate of its `backend_ca`" } else { "" };
+        let hint = format!(
+            "see `stack logs {}`; it must listen on 0.0.0.0{tls}, and a health check would restart it",
+            self.key
+        );
         let summary = format!("accepts no connections for {}", route.host);
         Some(
             self.finding(AlertKind::MissingReplicas, &summary, hint)

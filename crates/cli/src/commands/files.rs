@@ -14,6 +14,7 @@ use stack_model::{Content, FileKind, ServiceKey, ServiceName};
 
 use crate::arguments::FileCommand;
 use crate::commands::network::labels_of;
+use crate::commands::route_report::RouteReport;
 use crate::commands::unconfirmed::Unconfirmed;
 use crate::commands::wait::{Goal, wait_for};
 use crate::failure::{ExitCode, Failure};
@@ -83,6 +84,9 @@ pub async fn run(session: &Session, kind: FileKind, command: FileCommand) -> Res
             if !wait.detach {
                 let file: FileView = client.invoke(routes.inspect, &[&name], QUICK).await?;
                 wait_for_users(&client, kind, &file, written.revision, timeouts).await?;
+                for stack in &file.used_by {
+                    RouteReport::default().finish_if_routed(&client, stack.as_str(), timeouts.left()).await?;
+                }
             }
         }
         FileCommand::Rm { name } => {

@@ -176,7 +176,7 @@ fn routes_that_cannot_work_are_rejected_and_secrets_are_served() {
     let file = |host: &str| {
         shop(
             "1",
-            "{}",
+            "{placement: {constraints: ['node.role == controller']}}",
             &[&format!("{{host: {host}, port: 8080, tls: {{certificate: site}}, basic_auth: users}}")],
             secrets,
         )
@@ -208,6 +208,9 @@ fn routes_that_cannot_work_are_rejected_and_secrets_are_served() {
     let _ = cluster.file("ca.pem", &read("new.crt"));
     cluster.wait("the new certificate", || Some(get("ann:secret")).filter(|page| page != "1").map_or(Ok(()), Err));
     assert_eq!(cluster.wait_ready("shop/web", 1)[0]["id"], task);
+    cluster.dev(&["kill", "node2", "--daemon"]);
+    let missed = text(&cluster.stack(&["secret", "update", "site", &pem("old.crt", "old.key")]));
+    assert!(missed.contains("the proxy on node2"), "{missed}");
     cluster.down();
 }
 
