@@ -181,8 +181,16 @@ fn follow_known_tasks(state: &mut State, host: &HostState) {
         if has_ended {
             lose(state, id);
         }
+        let is_dropped = !is_told_to_run && state.controllers_support(PROTOCOL_0_4);
         let Some(task) = state.tasks.get_mut(&id) else { continue };
         task.held &= !is_ahead || assigned.is_some_and(|assigned| assigned.held);
+        // The host may no longer know that the task has ended, and would start it unseen. A stopped one would lose its result.
+        if is_dropped && task.desired == DesiredState::Running {
+            task.held |= matches!(task.status.phase, Phase::Complete | Phase::Failed);
+            if task.status.phase == Phase::Rejected {
+                task.desired = DesiredState::Stopped;
+            }
+        }
         if has_ended {
             task.status.message = Some("the task exited after the cluster backup was taken".to_owned());
         }

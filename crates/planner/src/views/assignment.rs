@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use stack_model::{AssignedTask, Assignment, Contents, DesiredState, NodeId, registry_of};
+use stack_model::{AssignedTask, Assignment, Contents, DesiredState, NodeId, Phase, registry_of};
 
 use crate::networks;
 use crate::state::State;
@@ -24,8 +24,13 @@ pub fn assignment(state: &State, node: NodeId) -> Assignment {
                 registry_credentials.insert(registry.to_owned(), credential.clone());
             }
         }
-        // A draining task keeps running until it is released.
-        let desired = if task.draining.is_some() { DesiredState::Running } else { task.desired };
+        let desired = match task.status.phase {
+            // A restore has brought back its record, but not its container.
+            Phase::Complete | Phase::Failed if task.held => DesiredState::Stopped,
+            // A draining task keeps running until it is released.
+            _ if task.draining.is_some() => DesiredState::Running,
+            _ => task.desired,
+        };
         // The contents depend only on the task's assigned state, so they never change without a new generation.
         for file in task.spec.files.iter().filter(|_| desired == DesiredState::Running) {
             if let Some(content) = state.contents.get(&file.content) {

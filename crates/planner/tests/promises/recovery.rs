@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use stack_model::spec::NetworkAttachment;
-use stack_model::{EndpointState, HostState, NodeId, Report, StackSpec, Timestamp};
+use stack_model::{DesiredState, EndpointState, HostState, NodeId, Phase, Report, StackSpec, Timestamp};
 use stack_planner::apply::recovery::recover_without_controllers;
 use stack_planner::rollout::transfers::port_in_use;
 use stack_planner::{Command, Entry, apply, assignment, network_document};
@@ -110,5 +110,30 @@ fn a_service_whose_name_is_an_alias_of_its_successor_comes_back_stopped() {
     for order in [[1, 2], [2, 1]] {
         let cluster = restored(&old, &stack("app", [("site", site.clone())]), order);
         assert_eq!(["app/web", "app/other", "app/site"].map(|key| cluster.active(key).len()), [0, 1, 1]);
+    }
+}
+
+#[test]
+fn a_task_that_had_ended_at_the_backup_does_not_start_on_a_host_that_has_forgotten_it() {
+    for phase in [Phase::Complete, Phase::Failed, Phase::Rejected] {
+        let mut cluster = Cluster::of_nodes(1);
+        cluster.deploy(stack("app", [("migrate", service("migrate:1"))]));
+        cluster.decide();
+        let ended = cluster.active("app/migrate")[0].id;
+        cluster.report_phase(ended, phase, "ended");
+        let backup = cluster.state.clone();
+        cluster.deploy(stack("app", [("web", service("web:1"))]));
+        cluster.settle_over_time();
+        for _ in 0..2 {
+            let known = assignment(&std::mem::replace(&mut cluster.state, backup.clone()), node(1));
+            recover_without_controllers(&mut cluster.state, cluster.now, None);
+            let report =
+                Report { node: node(1), generation: known.generation, tasks: BTreeMap::new(), inventory: None };
+            let host = Box::new(HostState { assignment: known, services: BTreeMap::new(), report });
+            cluster.must(Command::Reconcile { host });
+            cluster.decide();
+            assert_eq!(assignment(&cluster.state, node(1)).tasks[&ended].desired, DesiredState::Stopped, "{phase}");
+            assert_eq!(cluster.active("app/migrate").is_empty(), phase != Phase::Rejected, "{phase}");
+        }
     }
 }

@@ -168,10 +168,11 @@ impl World {
             self.deploy_data()?;
         }
         // Volumes that a service mounts together were apart before it did.
-        let [name, log, pages] = ["rows", "log", "pages"].map(|volume| format!("{STACK}_{volume}"));
+        let [rows, log, pages] = ["rows", "log", "pages"].map(|volume| format!("{STACK}_{volume}"));
         let home = |world: &Self, name: &String| copies::current_nodes(&world.state, name).first().copied();
-        for name in [name, pages] {
-            let Some(to) = home(self, &log).filter(|to| home(self, &name).is_some_and(|from| from != *to)) else {
+        let target = home(self, &log).or_else(|| home(self, &rows));
+        for name in [rows, pages] {
+            let Some(to) = target.filter(|to| home(self, &name).is_some_and(|from| from != *to)) else {
                 continue;
             };
             self.lose_copy(to, &name);
