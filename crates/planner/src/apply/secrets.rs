@@ -41,7 +41,10 @@ pub(crate) fn settle(state: &State, spec: &mut StackSpec, contents: &Contents, p
                     Pinned::None => false,
                     Pinned::Mounted => {
                         let mut mounted = state.services_of(&stack).flat_map(|(_, service)| &service.task_spec.files);
+                        let mut routed =
+                            state.services_of(&stack).filter_map(|(one, _)| state.ingress.services.get(one));
                         mounted.any(|one| (one.kind, &one.name, &one.content) == (kind, name, id))
+                            || routed.any(|routed| routed.secrets.get(key) == Some(id))
                     }
                     Pinned::All => {
                         state.contents.contains_key(id) && !(kind == FileKind::Secret && passwords.contains(key))

@@ -77,3 +77,16 @@ fn an_atomic_release_stays_atomic_through_an_update_and_names_any_other_successo
     let reason = app(&cluster).versions[1].release.as_ref().unwrap().reason.as_ref().unwrap();
     assert!(reason.ends_with("a failure will not be rolled back"), "{reason}");
 }
+
+#[test]
+fn a_partial_release_does_not_bring_back_a_content_that_was_rolled_back() {
+    let mut cluster = protected();
+    update(&mut cluster);
+    control(&mut cluster, RolloutAction::Abort).unwrap();
+    cluster.settle_over_time();
+    let spec = StackSpec::clone(&app(&cluster).spec);
+    release(&mut cluster, spec, Some("api"), ReleaseOptions { force: true, ..ReleaseOptions::default() }).unwrap();
+    assert_eq!(users(&cluster), [1]);
+    update(&mut cluster);
+    assert_eq!(users(&cluster), [2]);
+}
