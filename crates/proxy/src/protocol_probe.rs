@@ -11,7 +11,7 @@ use http::uri::PathAndQuery;
 use http::{Request, StatusCode, header};
 use stack_proxy::protocol::{self, HEALTH_PATH};
 use tokio::task::JoinSet;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::body::RequestBody;
 use crate::table::{Route, Table};
@@ -33,24 +33,33 @@ pub async fn mismatches(table: &Table, upstreams: &BTreeSet<String>) -> BTreeSet
     let routes = table.routes().filter(|route| !route.is_tcp() && upstreams.contains(&route.config.upstream));
     let mut seen = BTreeSet::new();
     let distinct = routes.filter(|route| seen.insert((&route.config.upstream, route.options.transport.id())));
-    let probes = distinct.map(Arc::clone).map(|route| {
-        timeout(TIMEOUT, async move {
-            let (backends, id) = (route.upstream.members(), route.options.transport.id());
-            for backend in &backends {
-                // The request appears in the log of the task. A certificate can expire, so TLS is tried each time.
-                let is_known = backend.verified_transport.load(Relaxed) == id;
-                if route.options.older.route_of(backend).is_some() {
-                    return None;
-                }
-                if !is_mismatch(&route, backend.address, is_known).await? {
-                    backend.verified_transport.store(id, Relaxed);
-                    return None;
-                }
+    let probes = distinct
+        .map(Arc::clone)
+        .map(|route| async move { has_only_mismatches(&route).await.then(|| route.config.upstream.clone()) });
+    probes.collect::<JoinSet<_>>().join_all().await.into_iter().flatten().collect()
+}
+
+/// A backend that does not react, as on a host that has just died, is no evidence that the route works.
+async fn has_only_mismatches(route: &Route) -> bool {
+    let (backends, id) = (route.upstream.members(), route.options.transport.id());
+    if backends.iter().any(|backend| route.options.older.route_of(backend).is_some()) {
+        return false;
+    }
+    let (deadline, mut has_mismatch) = (Instant::now() + TIMEOUT, false);
+    for backend in &backends {
+        // The request appears in the log of the task. A certificate can expire, so TLS is tried each time.
+        let is_known = backend.verified_transport.load(Relaxed) == id;
+        match timeout_at(deadline, is_mismatch(route, backend.address, is_known)).await {
+            Ok(Some(true)) => has_mismatch = true,
+            Ok(Some(false)) => {
+                backend.verified_transport.store(id, Relaxed);
+                return false;
             }
-            backends.first().map(|_| route.config.upstream.clone())
-        })
-    });
-    probes.collect::<JoinSet<_>>().join_all().await.into_iter().flatten().flatten().collect()
+            Ok(None) => {}
+            Err(_) => break,
+        }
+    }
+    has_mismatch
 }
 
 /// `None` if the task does not react.

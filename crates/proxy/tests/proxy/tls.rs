@@ -53,6 +53,16 @@ async fn a_task_of_another_protocol_is_reported_and_a_right_one_is_asked_once() 
 }
 
 #[tokio::test]
+async fn a_silent_task_does_not_hide_the_mismatch_of_the_others() {
+    let task = Proxy::start(&[echo("web").await.0]).await;
+    let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let proxy = Proxy::start(&[task.process.https, silent.local_addr().unwrap()]).await;
+    let is_reported =
+        async || proxy.process.protocol_mismatches(["web".to_owned()].into()).await.unwrap().contains("web");
+    crate::harness::wait("a report", is_reported).await;
+}
+
+#[tokio::test]
 async fn each_task_gets_the_protocol_and_path_of_its_version() {
     let old = Proxy::start(&[echo("old").await.0]).await;
     let mut proxy = Proxy::start(&[old.process.https, echo("new").await.0]).await;
