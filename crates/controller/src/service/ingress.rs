@@ -54,8 +54,11 @@ pub(super) fn route_views(state: &State, stack: Option<&str>, proxies: &[ProxyVi
             }),
         };
         let upstream = route.upstream(key);
+        let accepts = proxies.iter().filter_map(|proxy| proxy.status.accepts.get(&upstream)).max();
+        // Until the leader has seen a repair too, the next release would record this one as broken, and rollbacks would skip it.
+        let was_refused = state.alerts.refusing_upstreams.contains_key(&upstream);
         RouteView {
-            refused: proxies.iter().filter_map(|proxy| proxy.status.accepts.get(&upstream)).max() == Some(&false),
+            refused: accepts.is_some_and(|accepts| !accepts || was_refused),
             url: route.url(),
             service: key.clone(),
             route: route.clone(),
