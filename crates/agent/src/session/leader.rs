@@ -106,6 +106,12 @@ impl Leader {
         }
     }
 
+    /// The wait after a failed poll. It ends when another call reaches a leader again: a host that learns of its stopped tasks
+    /// before it learns of their successors refuses connections in between.
+    pub(super) async fn back_off(&self, delay: Duration) {
+        let _ = tokio::time::timeout(delay, self.confirmed.subscribe().changed()).await;
+    }
+
     /// Makes later requests use the node's current certificate and CA.
     pub(super) fn reconnect(&self) {
         let mut known = self.known.lock();
@@ -223,6 +229,16 @@ mod tests {
         let (response, _open) =
             tokio::join!(leader.poll::<_, _, u8>(routes::NODE_NETWORKS, NOTHING, NOTHING), heartbeats);
         assert_eq!(response.unwrap(), 2);
+    }
+
+    #[tokio::test]
+    async fn the_backoff_of_a_poll_ends_with_the_first_answered_heartbeat() {
+        let directory = tempfile::tempdir().unwrap();
+        let (leader, _stalled) = beside_a_stalled_controller(directory.path());
+        heartbeat(&leader, Duration::from_millis(10)).await.unwrap_err();
+        let backoff = tokio::time::timeout(WATCH_TIMEOUT, leader.back_off(10 * WATCH_TIMEOUT));
+        let (ended, response) = tokio::join!(backoff, heartbeat(&leader, WATCH_TIMEOUT));
+        assert!(ended.is_ok() && response.is_ok());
     }
 
     #[tokio::test]

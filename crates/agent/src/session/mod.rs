@@ -375,7 +375,7 @@ impl Session {
                 Ok(response) => response,
                 Err(error) => {
                     tracing::debug!(%error, "cannot watch the assignment");
-                    tokio::time::sleep(backoff.next_delay()).await;
+                    self.leader.back_off(backoff.next_delay()).await;
                     continue;
                 }
             };
@@ -477,7 +477,7 @@ impl Session {
                 Ok(response) => response.news,
                 Err(error) => {
                     tracing::debug!(%error, "cannot watch the networks");
-                    tokio::time::sleep(backoff.next_delay()).await;
+                    self.leader.back_off(backoff.next_delay()).await;
                     continue;
                 }
             };
