@@ -56,7 +56,9 @@ async fn a_task_of_another_protocol_is_reported_and_a_right_one_is_asked_once() 
 async fn a_silent_task_does_not_hide_the_mismatch_of_the_others() {
     let task = Proxy::start(&[echo("web").await.0]).await;
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let proxy = Proxy::start(&[task.process.https, silent.local_addr().unwrap()]).await;
+    let mut proxy = Proxy::start(&[task.process.https, silent.local_addr().unwrap()]).await;
+    proxy.routes.hosts.retain(|name, _| name == "tls.test");
+    proxy.update().await;
     let is_reported =
         async || proxy.process.protocol_mismatches(["web".to_owned()].into()).await.unwrap().contains("web");
     crate::harness::wait("a report", is_reported).await;
