@@ -1,5 +1,7 @@
 //! Pure. Adopts the tasks that a host reports after a restore. See [`crate::volumes::reconciliation`].
 
+mod runs;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -34,7 +36,8 @@ pub(super) fn reconcile(state: &mut State, host: HostState) -> bool {
     follow_known_tasks(state, &host);
     if is_ahead {
         for (id, assigned) in &host.assignment.tasks {
-            let counts = |status: &&TaskStatus| is_running(assigned, status) || has_completed(state, assigned, status);
+            let counts =
+                |status: &&TaskStatus| is_running(assigned, status) || runs::has_completed(state, assigned, status);
             let status = host.report.tasks.get(id).filter(counts);
             let status = status.filter(|status| !would_start_empty(state, node, assigned, status));
             // Work on a copy, so that a task that cannot be adopted leaves no partial changes.
@@ -44,6 +47,7 @@ pub(super) fn reconcile(state: &mut State, host: HostState) -> bool {
             }
         }
     }
+    runs::stop_unknown(state, &host, &were_active);
     stop_predecessors(state, node, &were_active);
     volumes::anonymous::record(state, node);
     overtaken(state, node).into_iter().for_each(|task| lose(state, task));
@@ -152,16 +156,6 @@ fn would_start_empty(state: &State, node: NodeId, assigned: &AssignedTask, statu
     status.phase < Phase::Running && status.anonymous_volumes.is_empty() && attached.iter().any(is_elsewhere)
 }
 
-/// A job or a step that has completed since the backup must not run again.
-fn has_completed(state: &State, assigned: &AssignedTask, status: &TaskStatus) -> bool {
-    let is_scheduled = state.services.get(&assigned.service).is_some_and(|service| service.runs.is_some());
-    assigned.desired == DesiredState::Running
-        && (status.phase, status.exit_code) == (Phase::Complete, Some(0))
-        && assigned.spec.container.sidecar.is_none()
-        && !is_scheduled
-        && state.controllers_support(PROTOCOL_0_4)
-}
-
 /// Updates known tasks from the host's state. A task that the host was told to stop never runs again.
 fn follow_known_tasks(state: &mut State, host: &HostState) {
     let is_unconfirmed = |claim: Option<&VolumeClaim>| claim.is_some_and(|claim| !claim.confirmed);
@@ -203,7 +197,7 @@ fn adopt(state: &mut State, host: &HostState, id: TaskId, assigned: &AssignedTas
     // The best estimate of the task's age: a partitioned host has an older assignment than its successor's host.
     let revision = host.assignment.generation;
     if let Some(status) = host.report.tasks.get(&id).filter(|status| status.phase == Phase::Complete) {
-        return adopt_completed(state, host, (id, assigned), status);
+        return runs::adopt(state, host, (id, assigned), status);
     }
     let rivals: Vec<&Task> =
         state.tasks_in(key, assigned.slot).filter(|task| task.is_active() && task.node != node).collect();
@@ -268,35 +262,6 @@ fn shows_promotion(state: &State, task: &Task) -> bool {
             reported.filter(|one| one.is_active() && service.is_canary(one)).count() > count as usize
         }
     }
-}
-
-/// Adds a completed task to the history of its slot. It counts for the restored version, and for a deploy of its own specification.
-fn adopt_completed(
-    state: &mut State,
-    host: &HostState,
-    (id, assigned): (TaskId, &AssignedTask),
-    status: &TaskStatus,
-) -> Option<()> {
-    let key = &assigned.service;
-    // A host also keeps the runs of earlier versions. Its newest one stands for the slot.
-    let is_later = |(other_id, other): (&TaskId, &AssignedTask)| {
-        let since = host.report.tasks.get(other_id).map(|status| status.since);
-        (&other.service, other.slot) == (key, assigned.slot) && since > Some(status.since)
-    };
-    let is_outrun = state.tasks_in(key, assigned.slot).any(|task| task.newer && task.status.since > status.since);
-    if is_outrun || host.assignment.tasks.iter().any(is_later) || state.reconciliation.as_ref()?.is_decided(key) {
-        return None;
-    }
-    if !state.services.contains_key(key) {
-        add_service(state, host, assigned)?;
-    }
-    let spec_version = state.services.get(key).filter(|service| !service.removing)?.version;
-    let earlier: Vec<TaskId> =
-        state.tasks_in(key, assigned.slot).filter(|task| task.newer && !task.is_active()).map(|task| task.id).collect();
-    earlier.into_iter().for_each(|task| state.clear_newer(task));
-    let task = adopted(state, host, (id, assigned), (spec_version, true));
-    state.insert_task(Task { status: status.clone(), ended_at: Some(state.time), addresses: BTreeMap::new(), ..task });
-    Some(())
 }
 
 fn adopted(
@@ -390,17 +355,5 @@ pub(super) fn release(state: &mut State, is_meant: impl Fn(&Task) -> bool) -> bo
     let tasks = state.newer_tasks().filter(|task| is_meant(task));
     let ids: Vec<TaskId> = tasks.map(|task| task.id).collect();
     ids.iter().for_each(|id| state.clear_newer(*id));
-    let completed =
-        state.newer.iter().filter_map(|id| state.tasks.get(id)).filter(|task| task.is_adopted_run() && is_meant(task));
-    let with_version = |task: &Task| {
-        let service = state.services.get(&task.service);
-        let is_same = |service: &&Service| reconciliation::is_same_spec(&task.spec, &service.task_spec);
-        (task.id, service.filter(is_same).map(|service| service.version))
-    };
-    let completed: Vec<_> = completed.filter(|_| state.controllers_support(PROTOCOL_0_4)).map(with_version).collect();
-    for (id, version) in &completed {
-        state.clear_newer(*id);
-        state.tasks.get_mut(id).into_iter().for_each(|task| task.spec_version = version.unwrap_or(0));
-    }
-    !ids.is_empty() || !completed.is_empty()
+    runs::settle(state, &ids, is_meant) || !ids.is_empty()
 }

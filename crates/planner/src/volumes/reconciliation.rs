@@ -3,6 +3,7 @@
 
 use imbl::OrdSet;
 use serde::{Deserialize, Serialize};
+use stack_model::node::PROTOCOL_0_4;
 use stack_model::{NodeId, Phase, Readiness, ServiceKey, Slot, StackName, Task, TaskSpec, Timestamp};
 
 use crate::command::Command;
@@ -91,6 +92,12 @@ pub fn awaited_hosts(state: &State) -> Option<String> {
     ))
 }
 
+/// Whether a service is a job or a step that a restore must not repeat.
+pub(crate) fn runs_once(state: &State, key: &ServiceKey) -> bool {
+    state.controllers_support(PROTOCOL_0_4)
+        && state.stacks.get(&key.stack).is_some_and(|stack| stack.spec.runs_once(&key.service))
+}
+
 /// Why a slot gets no task yet: a host that has not reported may have newer data.
 pub(crate) fn awaits_volume(state: &State, key: &ServiceKey, service: &Service, slot: Slot) -> Option<String> {
     let resumed = waiting(state)?.resumed;
@@ -101,6 +108,9 @@ pub(crate) fn awaits_volume(state: &State, key: &ServiceKey, service: &Service, 
     anonymous.retain(|volume| volume.revision < resumed);
     let mut names = exclusive.map(|(_, name)| name).chain(anonymous.iter().map(|volume| volume.name.into()));
     let Some(name) = names.find(|name| !is_settled(name)) else {
+        if runs_once(state, key) {
+            return Some(format!("it may have run on {}", awaited_hosts(state)?));
+        }
         // Only its host knows whether a task that is newer than the backup has anonymous volumes. A lost host does not delay it.
         let mut pending = waiting(state)?.pending.iter().filter_map(|node| state.nodes.get(node));
         let is_due = pending.any(|node| node.readiness == Readiness::Ready);

@@ -41,6 +41,7 @@ mod recovery;
 mod relative;
 mod releases;
 mod renames;
+mod restored_jobs;
 mod rollbacks;
 mod route_changes;
 mod route_secrets;

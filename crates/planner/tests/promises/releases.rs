@@ -48,7 +48,7 @@ pub fn control(cluster: &mut Cluster, action: RolloutAction) -> Result<Applied, 
         .map_or(Ok(Applied::default()), |command| cluster.apply(command))
 }
 
-fn roll_back(cluster: &mut Cluster, run_jobs: bool) {
+pub fn roll_back(cluster: &mut Cluster, run_jobs: bool) {
     let (target, spec) = rollback_of(app(cluster), Scope::Stack).unwrap();
     let options = ReleaseOptions { kind: ReleaseKind::Rollback, target: Some(target), run_jobs, ..Default::default() };
     release(cluster, spec, None, options).unwrap();

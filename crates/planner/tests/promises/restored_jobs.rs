@@ -1,0 +1,113 @@
+//! A restore repeats no job, and skips none that a deploy needs.
+
+use std::collections::BTreeMap;
+
+use stack_model::release::ReleaseOutcome;
+use stack_model::{HostState, Phase, Report, StackSpec};
+use stack_planner::apply::recovery::recover_without_controllers;
+use stack_planner::{Command, State, assignment};
+use stack_testkit::cluster::{Cluster, node};
+use stack_testkit::specs::{service, stack};
+
+use crate::releases::{end_newest, migrate, outcomes, roll_back, with_migration};
+
+fn version(number: u32) -> StackSpec {
+    with_migration(number, |web| web)
+}
+
+/// Returns the lost state, which the hosts still have.
+fn restore(cluster: &mut Cluster, backup: &State) -> State {
+    let lost = std::mem::replace(&mut cluster.state, backup.clone());
+    recover_without_controllers(&mut cluster.state, cluster.now, None);
+    lost
+}
+
+fn report(cluster: &mut Cluster, lost: &State, hosts: &[u64]) {
+    for node in hosts.iter().copied().map(node) {
+        let assignment = assignment(lost, node);
+        let status = |task: &stack_model::Task| stack_model::TaskStatus { exit_code: Some(0), ..task.status.clone() };
+        let tasks = lost.tasks_on(node).map(|task| (task.id, status(task))).collect();
+        let report = Report { node, generation: assignment.generation, tasks, inventory: None };
+        cluster
+            .must(Command::Reconcile { host: Box::new(HostState { assignment, services: BTreeMap::new(), report }) });
+        cluster.decide();
+    }
+}
+
+fn backed_up() -> (Cluster, State) {
+    let mut cluster = Cluster::of_nodes(2);
+    migrate(&mut cluster, version(0), Phase::Complete);
+    let backup = cluster.state.clone();
+    (cluster, backup)
+}
+
+#[test]
+fn the_deploy_of_the_running_version_runs_no_job_whenever_the_hosts_report() {
+    for (newest, result, is_undone) in
+        [(2, Phase::Complete, false), (2, Phase::Complete, true), (2, Phase::Failed, true), (1, Phase::Complete, true)]
+    {
+        let (mut cluster, backup) = backed_up();
+        (1..newest).for_each(|number| migrate(&mut cluster, version(number), Phase::Complete));
+        migrate(&mut cluster, version(newest), result);
+        if is_undone {
+            roll_back(&mut cluster, false);
+        }
+        let lost = restore(&mut cluster, &backup);
+        for (order, early) in [[1, 2], [2, 1]].into_iter().flat_map(|order| (0..=2).map(move |early| (order, early))) {
+            let (mut cluster, case) = (cluster.clone(), format!("{newest} {result} {is_undone} {order:?} {early}"));
+            report(&mut cluster, &lost, &order[..early]);
+            cluster.deploy(version(newest - u32::from(is_undone)));
+            cluster.decide();
+            report(&mut cluster, &lost, &order[early..]);
+            cluster.settle_over_time();
+            assert!(cluster.active("app/migrate").is_empty(), "{case}");
+            assert_eq!(outcomes(&cluster).last(), Some(&ReleaseOutcome::Succeeded), "{case}");
+        }
+    }
+}
+
+#[test]
+fn the_deploy_of_any_other_version_runs_its_job() {
+    let (mut cluster, backup) = backed_up();
+    (1..=2).for_each(|number| migrate(&mut cluster, version(number), Phase::Complete));
+    let lost = restore(&mut cluster, &backup);
+    report(&mut cluster, &lost, &[1, 2]);
+    for number in [0, 1, 3] {
+        let mut cluster = cluster.clone();
+        cluster.deploy(version(number));
+        cluster.decide();
+        assert_eq!(cluster.active("app/migrate").len(), 1, "{number}");
+    }
+}
+
+#[test]
+fn a_job_that_is_still_running_goes_on_through_the_deploy_of_its_file() {
+    let (mut cluster, backup) = backed_up();
+    cluster.deploy(version(1));
+    cluster.settle();
+    let (running, lost) = (cluster.active("app/migrate")[0].id, restore(&mut cluster, &backup));
+    report(&mut cluster, &lost, &[1, 2]);
+    cluster.deploy(version(1));
+    cluster.settle();
+    assert_eq!(cluster.active("app/migrate")[0].id, running);
+}
+
+#[test]
+fn a_job_that_ran_at_the_backup_and_was_renamed_later_waits_for_a_deploy() {
+    let named = |name| stack("app", [(name, service("job").job(1, 0))]);
+    let mut cluster = Cluster::of_nodes(1);
+    cluster.deploy(named("first"));
+    cluster.settle();
+    let backup = cluster.state.clone();
+    end_newest(&mut cluster, "app/first", Phase::Complete);
+    migrate(&mut cluster, named("migrate"), Phase::Complete);
+    let lost = restore(&mut cluster, &backup);
+    report(&mut cluster, &lost, &[1]);
+    assert!(cluster.active("app/first").is_empty() && cluster.service("app/first").stopped);
+    for (name, runs) in [("migrate", 0), ("first", 1)] {
+        let mut cluster = cluster.clone();
+        cluster.deploy(named(name));
+        cluster.decide();
+        assert_eq!(cluster.active(&format!("app/{name}")).len(), runs, "{name}");
+    }
+}
