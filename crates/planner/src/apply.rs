@@ -156,7 +156,7 @@ fn execute(state: &mut State, entry: Entry, command: Command) -> Result<Applied,
             let applied = scale(state, &replicas, &entry)?;
             let is_surplus =
                 |task: &Task| replicas.get(&task.service).is_some_and(|count| task.slot > Slot::Replica(*count));
-            Ok(if adoption::release(state, is_surplus) { changed(state) } else { applied })
+            Ok(if adoption::release(state, false, is_surplus) { changed(state) } else { applied })
         }
         Command::Reconcile { host } => {
             Ok(if adoption::reconcile(state, *host) { changed(state) } else { unchanged(state) })

@@ -351,9 +351,9 @@ fn add_service(state: &mut State, host: &HostState, assigned: &AssignedTask) -> 
 }
 
 /// Clears the `newer` flag of tasks whose service a user has since redefined, so that they are reconciled normally.
-pub(super) fn release(state: &mut State, is_meant: impl Fn(&Task) -> bool) -> bool {
+pub(super) fn release(state: &mut State, is_forced: bool, is_meant: impl Fn(&Task) -> bool) -> bool {
     let tasks = state.newer_tasks().filter(|task| is_meant(task));
     let ids: Vec<TaskId> = tasks.map(|task| task.id).collect();
     ids.iter().for_each(|id| state.clear_newer(*id));
-    runs::settle(state, &ids, is_meant) || !ids.is_empty()
+    runs::settle(state, &ids, is_forced, is_meant) || !ids.is_empty()
 }

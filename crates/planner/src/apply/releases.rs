@@ -57,10 +57,11 @@ pub(super) fn release(state: &mut State, deploy: Deploy, entry: &Entry) -> Resul
         check_unlocked(state, &name)?;
     }
     check_skipped_jobs(state, &deploy)?;
+    let is_forced = deploy.options.force;
     let applied = put_stack(state, deploy, entry)?;
     let in_scope =
         |key: &ServiceKey| key.stack == name && scope.as_ref().is_none_or(|names| names.contains(&key.service));
-    let released = adoption::release(state, |task| in_scope(&task.service));
+    let released = adoption::release(state, is_forced, |task| in_scope(&task.service));
     Ok(Applied { changed: applied.changed || released, ..applied })
 }
 

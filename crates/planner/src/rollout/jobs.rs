@@ -51,7 +51,8 @@ pub(crate) fn needs<'a>(state: &'a State, key: &ServiceKey, service: &Service, n
         {
             // Keep the history, so that a temporarily drained node does not rerun the job.
             rest(state, service, tasks, &mut needs);
-        } else {
+        } else if service.removing || !tasks.iter().any(|task| task.newer) {
+            // A slot that was added after a restored backup keeps its runs for the next deploy.
             retire(state, tasks, &mut needs);
         }
     }

@@ -146,7 +146,8 @@ pub(crate) fn stop_waiting(state: &mut State) -> bool {
 /// The task specifications that hosts reported for a service but that are not in the stored stack.
 fn newer_specs<'a>(state: &'a State, key: &'a ServiceKey) -> impl Iterator<Item = &'a TaskSpec> {
     let known = state.services.get(key).filter(|service| !service.removing).map(|service| &*service.task_spec);
-    let tasks = state.tasks_of(key).filter(|task| task.newer && task.is_active()).map(|task| &*task.spec);
+    let is_newer = |task: &&Task| (task.newer && task.is_active()) || (task.is_adopted_run() && runs_once(state, key));
+    let tasks = state.tasks_of(key).filter(is_newer).map(|task| &*task.spec);
     let differing = tasks.filter(move |spec| known.is_some_and(|known| !is_same_spec(spec, known)));
     differing.chain(known.filter(|_| state.is_placeholder(key)))
 }

@@ -5,11 +5,12 @@ use std::collections::BTreeMap;
 use stack_model::release::ReleaseOutcome;
 use stack_model::{HostState, Phase, Report, StackSpec};
 use stack_planner::apply::recovery::recover_without_controllers;
+use stack_planner::release::ReleaseOptions;
 use stack_planner::{Command, State, assignment};
 use stack_testkit::cluster::{Cluster, node};
-use stack_testkit::specs::{service, stack};
+use stack_testkit::specs::{key, service, stack};
 
-use crate::releases::{end_newest, migrate, outcomes, roll_back, with_migration};
+use crate::releases::{end_newest, migrate, outcomes, release, roll_back, with_migration};
 
 fn version(number: u32) -> StackSpec {
     with_migration(number, |web| web)
@@ -109,5 +110,23 @@ fn a_job_that_ran_at_the_backup_and_was_renamed_later_waits_for_a_deploy() {
         cluster.deploy(named(name));
         cluster.decide();
         assert_eq!(cluster.active(&format!("app/{name}")).len(), runs, "{name}");
+    }
+}
+
+#[test]
+fn added_slots_keep_their_runs_and_only_a_forced_deploy_repeats_them() {
+    let (mut cluster, backup) = backed_up();
+    let wider = stack("app", [("migrate", service("migrate:1").job(2, 0))]);
+    migrate(&mut cluster, wider.clone(), Phase::Complete);
+    end_newest(&mut cluster, "app/migrate", Phase::Complete);
+    let lost = restore(&mut cluster, &backup);
+    report(&mut cluster, &lost, &[1, 2]);
+    let restart = cluster.apply(Command::Restart { services: [key("app/migrate")].into(), before: None });
+    assert!(matches!(restart, Err(stack_planner::Rejected::NewerThanBackup { .. })), "{restart:?}");
+    for (force, runs) in [(false, 0), (true, 2)] {
+        let mut cluster = cluster.clone();
+        release(&mut cluster, wider.clone(), None, ReleaseOptions { force, ..ReleaseOptions::default() }).unwrap();
+        cluster.decide();
+        assert_eq!(cluster.active("app/migrate").len(), runs, "{force}");
     }
 }

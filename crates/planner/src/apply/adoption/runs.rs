@@ -60,7 +60,7 @@ pub(super) fn adopt(
         ..task
     });
     if is_decided {
-        settle_slot(state, key, assigned.slot);
+        settle_slot(state, key, assigned.slot, false);
     }
     Some(())
 }
@@ -83,15 +83,15 @@ pub(super) fn stop_unknown(state: &mut State, host: &HostState, were_active: &[T
 }
 
 /// After a deploy, gives its version to the adopted runs that have its specification. `running` are the unfinished adopted tasks.
-pub(super) fn settle(state: &mut State, running: &[TaskId], is_meant: impl Fn(&Task) -> bool) -> bool {
+pub(super) fn settle(state: &mut State, running: &[TaskId], is_forced: bool, is_meant: impl Fn(&Task) -> bool) -> bool {
     if !state.controllers_support(PROTOCOL_0_4) {
         return false;
     }
     let completed =
         state.newer.iter().filter_map(|id| state.tasks.get(id)).filter(|task| task.is_adopted_run() && is_meant(task));
     let slots: BTreeSet<_> = completed.map(|task| (task.service.clone(), task.slot)).collect();
-    slots.iter().for_each(|(key, slot)| settle_slot(state, key, *slot));
-    for id in running {
+    slots.iter().for_each(|(key, slot)| settle_slot(state, key, *slot, is_forced));
+    for id in running.iter().filter(|_| !is_forced) {
         if state.tasks.get(id).is_some_and(|task| runs_once(state, &task.service) && is_deployed(state, task)) {
             make_current(state, *id);
         }
@@ -104,13 +104,13 @@ fn is_deployed(state: &State, task: &Task) -> bool {
 }
 
 /// The newest run counts. An earlier one does if the stack already runs that version, as after a rollback, which skips jobs.
-fn settle_slot(state: &mut State, key: &ServiceKey, slot: Slot) {
+fn settle_slot(state: &mut State, key: &ServiceKey, slot: Slot, is_forced: bool) {
     let runs = state.tasks_in(key, slot).filter(|task| task.is_adopted_run());
     let newest = runs.max_by_key(|task| task.status.since).filter(|task| is_deployed(state, task));
     let is_complete = |task: &&Task| (task.desired, task.status.phase) == (DesiredState::Running, Phase::Complete);
     let earlier = state.tasks_in(key, slot).filter(is_complete).find(|task| is_deployed(state, task));
     let earlier = earlier.filter(|_| runs_once(state, key) && runs_deployed_version(state, &key.stack));
-    let counted = newest.or(earlier).map(|task| task.id);
+    let counted = newest.or(earlier).filter(|_| !is_forced).map(|task| task.id);
     for id in state.tasks_in(key, slot).filter(is_complete).map(|task| task.id).collect::<Vec<_>>() {
         state.clear_newer(id);
         state.tasks.get_mut(&id).into_iter().for_each(|task| task.spec_version = 0);
