@@ -98,7 +98,7 @@ pub(crate) fn runs_once(state: &State, key: &ServiceKey) -> bool {
         && state.stacks.get(&key.stack).is_some_and(|stack| stack.spec.runs_once(&key.service))
 }
 
-/// Why a slot gets no task yet: a host that has not reported may have newer data.
+/// Why a slot gets no task yet: a host that has not reported may have newer data, or a run of its job.
 pub(crate) fn awaits_volume(state: &State, key: &ServiceKey, service: &Service, slot: Slot) -> Option<String> {
     let resumed = waiting(state)?.resumed;
     let is_settled = |name: &str| state.volumes.get(name).is_some_and(|volume| volume.generation() >= resumed);

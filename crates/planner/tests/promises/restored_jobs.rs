@@ -130,3 +130,20 @@ fn added_slots_keep_their_runs_and_only_a_forced_deploy_repeats_them() {
         assert_eq!(cluster.active("app/migrate").len(), runs, "{force}");
     }
 }
+
+#[test]
+fn a_stack_of_jobs_alone_skips_only_its_newest_run() {
+    let job = |number: u32| stack("app", [("migrate", service(&format!("migrate:{number}")).job(1, 0))]);
+    let (mut cluster, backup) = backed_up();
+    (1..=2).for_each(|number| migrate(&mut cluster, job(number), Phase::Complete));
+    let lost = restore(&mut cluster, &backup);
+    report(&mut cluster, &lost, &[1, 2]);
+    cluster.scale("app/web", 0);
+    cluster.settle();
+    for (number, runs) in [(1, 1), (2, 0)] {
+        let mut cluster = cluster.clone();
+        cluster.deploy(job(number));
+        cluster.decide();
+        assert_eq!(cluster.active("app/migrate").len(), runs, "{number}");
+    }
+}

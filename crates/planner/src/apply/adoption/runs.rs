@@ -113,14 +113,14 @@ fn settle_slot(state: &mut State, key: &ServiceKey, slot: Slot, is_forced: bool)
     let counted = newest.or(earlier).filter(|_| !is_forced).map(|task| task.id);
     for id in state.tasks_in(key, slot).filter(is_complete).map(|task| task.id).collect::<Vec<_>>() {
         state.clear_newer(id);
-        state.tasks.get_mut(&id).into_iter().for_each(|task| task.spec_version = 0);
     }
     counted.into_iter().for_each(|id| make_current(state, id));
 }
 
 fn runs_deployed_version(state: &State, stack: &StackName) -> bool {
     let tasks = state.services_of(stack).flat_map(|(key, _)| state.tasks_of(key));
-    tasks.filter(|task| task.is_active() && !state.is_pending(task.node)).all(|task| is_deployed(state, task))
+    let mut running = tasks.filter(|task| task.is_active() && !state.is_pending(task.node)).peekable();
+    running.peek().is_some() && running.all(|task| is_deployed(state, task))
 }
 
 /// The last task of a slot decides whether it needs another one.
