@@ -139,9 +139,10 @@ pub async fn heartbeat(context: &Context, body: HeartbeatRequest) -> Result<Hear
 
 pub async fn assignment(context: &Context, query: AssignmentQuery) -> Result<AssignmentResponse, Failure> {
     only_the_leader(context)?;
+    // On arrival, because the node may have gone down by the end of the barrier.
+    context.control.heard(query.node);
     // The barrier detects a leader that was just deposed and has not noticed yet.
     context.store.read_barrier().await?;
-    context.control.heard(query.node);
     let has_changed = |state: &State| {
         let generation = state.generations.get(&query.node).copied().unwrap_or(0);
         if state.is_pending(query.node) { is_reporting(state, query.node) } else { generation > query.after }
@@ -176,8 +177,8 @@ fn network_generations(state: &State, node: NodeId) -> BTreeMap<String, u64> {
 
 pub async fn networks(context: &Context, body: NetworksRequest) -> Result<NetworksResponse, Failure> {
     only_the_leader(context)?;
-    context.store.read_barrier().await?;
     context.control.heard(body.node);
+    context.store.read_barrier().await?;
     if is_acknowledgement_awaited(&context.store.state(), body.node, body.applied) {
         let command = Command::AcknowledgeNetworks { node: body.node, revision: body.applied };
         context.propose(command).await?;
@@ -200,8 +201,8 @@ pub async fn networks(context: &Context, body: NetworksRequest) -> Result<Networ
 
 pub async fn standalone(context: &Context, body: GuestsRequest) -> Result<GuestsResponse, Failure> {
     only_the_leader(context)?;
-    context.store.read_barrier().await?;
     context.control.heard(body.node);
+    context.store.read_barrier().await?;
     if !are_as_declared(&context.store.state(), body.node, &body.guests) {
         let message = DeclarationId { incarnation: body.life, sequence: body.sequence };
         let command =
