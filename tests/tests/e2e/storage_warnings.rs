@@ -77,7 +77,7 @@ fn scale_deploy_and_drain_name_the_host_that_may_still_run_a_task() {
     let (pinned, free) = ("volumes: ['rows:/data']", "deploy: {placement: {constraints: [node.role == manager]}}");
     deploy(&cluster, &[("db", pinned), ("queue", pinned), ("agent", "deploy: {mode: global}"), ("web", free)]);
     cluster.dev(&["partition", "node2"]);
-    wait_for_readiness(&cluster, "node2", "down");
+    // The host goes down while the first command waits.
     let names = |output: &str, service| {
         output.contains(&format!("node2 is down and has not confirmed the end of shop/{service}"))
     };
@@ -87,6 +87,24 @@ fn scale_deploy_and_drain_name_the_host_that_may_still_run_a_task() {
     assert!(names(&output, "queue") && names(&output, "agent") && !names(&output, "web"), "{output}");
     let output = must(&cluster, &["node", "drain", "node2", "--wait"]);
     assert!(output.contains("has not confirmed the end of its tasks"), "{output}");
+    cluster.down();
+}
+
+#[test]
+fn a_scale_down_waits_for_a_slow_stop_and_a_deploy_names_it() {
+    let cluster = cluster(2, 1, &[]);
+    let script = r#"trap "" TERM; touch /ready; until [ -e /data/end ]; do sleep 0.1; done"#;
+    let slow = format!("volumes: ['rows:/data'], stop_grace_period: 10m, command: [sh, -c, '{script}']");
+    let other = ("other", "volumes: ['rows:/data']");
+    deploy(&cluster, &[("db", &slow), ("queue", &slow), other]);
+    for service in ["shop/db", "shop/queue"] {
+        shell(&cluster, service, "until [ -e /ready ]; do sleep 0.1; done");
+    }
+    let output = deploy(&cluster, &[("db", &slow), ("queue", &format!("{slow}, scale: 0")), other]);
+    assert!(output.contains("a task of shop/queue is still stopping on node2"), "{output}");
+    assert!(!cluster.stack(&["scale", "shop/db=0", "--timeout", "3s"]).status.success());
+    shell(&cluster, "shop/other", "touch /data/end");
+    must(&cluster, &["scale", "shop/db=0"]);
     cluster.down();
 }
 

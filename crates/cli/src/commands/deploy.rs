@@ -14,7 +14,7 @@ use stack_api::views::{
 };
 use stack_api::{Client, ClientError, ErrorBody, ErrorCode};
 use stack_model::node::PROTOCOL_0_3;
-use stack_model::{Digest, Milliseconds, NodeRole, ServiceKey, ServiceName, StackSpec};
+use stack_model::{DesiredState, Digest, Milliseconds, NodeRole, ServiceKey, ServiceName, Slot, StackSpec};
 
 use crate::arguments::DeployArguments;
 use crate::commands::anonymous_volumes::AnonymousVolumes;
@@ -27,7 +27,7 @@ use crate::commands::route_report::RouteReport;
 use crate::commands::shipping::Mounts;
 use crate::commands::status::warn_about_data;
 use crate::commands::unconfirmed::Unconfirmed;
-use crate::commands::wait::{Follower, Goal, wait_for};
+use crate::commands::wait::{Follower, Goal, wait_for, wait_until_stopped};
 use crate::failure::{ExitCode, Failure};
 use crate::output::{self, Format};
 use crate::progress::Progress;
@@ -294,8 +294,13 @@ pub async fn scale(
     let asked: BTreeSet<ServiceKey> = replicas.keys().cloned().collect();
     let stacks: BTreeSet<String> = replicas.keys().map(|key| key.stack.to_string()).collect();
     let unconfirmed = futures::future::join_all(stacks.iter().map(|stack| Unconfirmed::of(&client, stack))).await;
+    let request = ScaleRequest { replicas };
+    let is_surplus = |task: &TaskView| {
+        task.desired == DesiredState::Stopped
+            && matches!((task.slot, request.replicas.get(&task.service)), (Slot::Replica(slot), Some(&count)) if slot > count)
+    };
     let written: WrittenWithWarnings =
-        client.call(routes::SCALE, &[], None::<&()>, Some(&ScaleRequest { replicas }), timeouts.quick()).await?;
+        client.call(routes::SCALE, &[], None::<&()>, Some(&request), timeouts.quick()).await?;
     written.data_warnings.iter().for_each(|warning| output::data_warning(warning));
     if !written.changed {
         output::progress("nothing to change");
@@ -307,6 +312,7 @@ pub async fn scale(
     if !detach {
         for (stack, unconfirmed) in stacks.into_iter().zip(unconfirmed) {
             wait_for(&client, &stack, Goal { ignores_updates: true, ..Goal::services(&asked) }, timeouts).await?;
+            wait_until_stopped(&client, &stack, is_surplus, timeouts).await?;
             unconfirmed.warn_after_change(&client, &stack, |task| asked.contains(&task.service)).await;
             warn_about_data(&client, Some(&stack)).await;
         }
@@ -339,7 +345,7 @@ pub async fn remove(session: &Session, stack: &str, detach: bool, timeout: Durat
     while let Some(status) = follower.next(None).await? {
         unconfirmed.add(&status.tasks);
         let Some(view) = &status.stack else {
-            unconfirmed.warn(|_| true);
+            unconfirmed.warn(&client, |_| true).await;
             output::progress(&format!("stack {stack} is gone"));
             return Ok(ExitCode::Done);
         };

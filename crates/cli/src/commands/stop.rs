@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use stack_api::changes::ServicesRequest;
-use stack_api::views::Written;
+use stack_api::views::{TaskView, Written};
 use stack_api::{Client, routes};
 use stack_model::{ServiceKey, StackName};
 
@@ -46,8 +46,9 @@ pub async fn stop(session: &Session, names: &[String], detach: bool, timeout: Du
     }
     if !detach {
         for stack in stacks(&request.services) {
-            wait_until_stopped(&client, stack.as_str(), &request.services, timeouts).await?;
-            Unconfirmed::of(&client, stack.as_str()).await.warn(|task| request.services.contains(&task.service));
+            let is_meant = |task: &TaskView| request.services.contains(&task.service);
+            wait_until_stopped(&client, stack.as_str(), is_meant, timeouts).await?;
+            Unconfirmed::of(&client, stack.as_str()).await.warn(&client, is_meant).await;
         }
     }
     Ok(ExitCode::Done)

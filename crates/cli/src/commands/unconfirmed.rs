@@ -1,18 +1,18 @@
 //! Tasks that a command has ended in the state alone. A host that is only partitioned keeps running them.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use stack_api::bodies::StatusQuery;
-use stack_api::views::{StackStatus, TaskView};
+use stack_api::views::{NodeView, StackStatus, TaskView};
 use stack_api::{Client, routes};
-use stack_model::{DesiredState, Phase, TaskId};
+use stack_model::{DesiredState, Phase, Readiness, ServiceKey, TaskId};
 
 use crate::output;
 use crate::request::QUICK;
 
-/// The tasks of a stack whose host went down before it reported their end.
+/// The last views of the tasks of a stack, to find those whose host went down before it reported their end.
 #[derive(Default)]
-pub(super) struct Unconfirmed(Vec<TaskView>);
+pub(super) struct Unconfirmed(BTreeMap<TaskId, TaskView>);
 
 impl Unconfirmed {
     /// They only serve for a warning, so an error leaves none.
@@ -28,11 +28,9 @@ impl Unconfirmed {
         found
     }
 
+    /// Later views of a task replace earlier ones.
     pub(super) fn add(&mut self, tasks: &[TaskView]) {
-        // A node that has left the cluster has no name.
-        let is_down = |task: &&TaskView| !task.node_ready && task.node_name != task.node.to_string();
-        let may_run = |task: &&TaskView| task.phase == Phase::Lost || !task.phase.is_terminal();
-        self.0.extend(tasks.iter().filter(is_down).filter(may_run).cloned());
+        self.0.extend(tasks.iter().map(|task| (task.id, task.clone())));
     }
 
     /// Warns about the tasks that a change has ended or is to replace. The state forgets some at once, so `self` is from before it.
@@ -42,16 +40,44 @@ impl Unconfirmed {
         stack: &str,
         is_meant: impl Fn(&TaskView) -> bool,
     ) {
-        let Self(after) = Self::of(client, stack).await;
-        let is_wanted =
-            |task: &&TaskView| task.current && task.desired == DesiredState::Running && task.phase != Phase::Lost;
-        let wanted: BTreeSet<TaskId> = after.iter().filter(is_wanted).map(|task| task.id).collect();
-        self.0.extend(after);
-        self.warn(|task| is_meant(task) && !wanted.contains(&task.id));
+        let after = Self::of(client, stack).await;
+        for (service, node) in after.stopping(&is_meant) {
+            output::progress(&format!("a task of {service} is still stopping on {node}"));
+        }
+        for (id, task) in after.0 {
+            if task.current && task.desired == DesiredState::Running && task.phase != Phase::Lost {
+                self.0.remove(&id);
+            } else {
+                self.0.insert(id, task);
+            }
+        }
+        self.warn(client, is_meant).await;
     }
 
-    pub(super) fn warn(&self, is_meant: impl Fn(&TaskView) -> bool) {
-        let tasks = self.0.iter().filter(|task| is_meant(task));
+    /// The services and nodes of the tasks that are ending without a successor. A release does not wait for them.
+    fn stopping(&self, is_meant: impl Fn(&TaskView) -> bool) -> BTreeSet<(&ServiceKey, &String)> {
+        let wanted = self.0.values().filter(|task| task.desired == DesiredState::Running);
+        let filled: BTreeSet<_> = wanted.map(|task| (&task.service, task.slot)).collect();
+        let running = self.0.values().filter(|task| task.node_ready && !task.phase.is_terminal() && is_meant(task));
+        let stopping = running.filter(|task| !filled.contains(&(&task.service, task.slot)));
+        stopping.map(|task| (&task.service, &task.node_name)).collect()
+    }
+
+    pub(super) async fn warn(&self, client: &Client, is_meant: impl Fn(&TaskView) -> bool) {
+        // A node that has left the cluster has no name.
+        let may_run = |task: &&TaskView| {
+            (task.phase == Phase::Lost || !task.phase.is_terminal()) && task.node_name != task.node.to_string()
+        };
+        let tasks: Vec<&TaskView> = self.0.values().filter(may_run).filter(|task| is_meant(task)).collect();
+        // A task is forgotten as soon as its host goes down during the change, so its last view does not show that.
+        let nodes: Vec<NodeView> = if tasks.iter().any(|task| task.node_ready) {
+            client.invoke(routes::NODES, &[], QUICK).await.unwrap_or_default()
+        } else {
+            Vec::new()
+        };
+        let down: BTreeSet<_> =
+            nodes.iter().filter(|node| node.readiness == Readiness::Down).map(|node| node.id).collect();
+        let tasks = tasks.into_iter().filter(|task| !task.node_ready || down.contains(&task.node));
         for (node, service) in tasks.map(|task| (&task.node_name, &task.service)).collect::<BTreeSet<_>>() {
             output::warning(&format!(
                 "{node} is down and has not confirmed the end of {service}. If it is only cut off, the task runs until it returns"

@@ -283,16 +283,16 @@ async fn timed_out(follower: &Follower<'_>, last: Option<&StackStatus>, waiting:
     .with_hint("the deploy continues in the background; `--timeout` sets a longer wait")
 }
 
-/// Waits until the services have no running tasks.
+/// Waits until some tasks have ended, or their hosts are down.
 pub async fn wait_until_stopped(
     client: &Client,
     stack: &str,
-    asked: &BTreeSet<ServiceKey>,
+    is_meant: impl Fn(&TaskView) -> bool,
     timeout: Timeouts,
 ) -> Result<(), Failure> {
     let mut follower = Follower::new(client, stack, timeout);
     while let Some(status) = follower.next(None).await? {
-        let mut tasks = status.tasks.iter().filter(|task| asked.contains(&task.service));
+        let mut tasks = status.tasks.iter().filter(|task| is_meant(task));
         if tasks.all(|task| task.phase.is_terminal() || !task.node_ready) {
             return Ok(());
         }
