@@ -2,4 +2,5 @@
 
 pub mod data_warnings;
 pub mod events;
+pub mod restored;
 pub mod watchers;

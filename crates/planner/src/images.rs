@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
-use stack_model::node::PROTOCOL_0_3;
+use stack_model::node::{PROTOCOL_0_3, PROTOCOL_0_4};
 use stack_model::{Digest, ManifestSummary, NodeId, Reference, ServiceKey, Timestamp, shipping};
 
 use crate::images::trust::TrustRule;
@@ -321,6 +321,8 @@ pub(crate) fn put(state: &mut State, new: NewManifest) -> Result<bool, Rejected>
         return Ok(false);
     }
     let (revision, now) = (state.revision, state.time);
+    // A restore uploads the content of known images, which must still look older than it.
+    let is_new = tag.is_some() || !has_manifest || !state.controllers_support(PROTOCOL_0_4);
     let stored = state.images.manifests.entry(digest.clone()).or_insert_with(|| StoredManifest {
         summary,
         changed_at: now,
@@ -328,7 +330,9 @@ pub(crate) fn put(state: &mut State, new: NewManifest) -> Result<bool, Rejected>
         holders: OrdSet::new(),
         borrowers: OrdMap::new(),
     });
-    stored.changed_at = now;
+    if is_new {
+        stored.changed_at = now;
+    }
     stored.holders.insert(node);
     // Make the source host the first keeper, so that the image is not lost before the leader places copies.
     if stored.keepers.is_empty() {

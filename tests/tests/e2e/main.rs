@@ -43,6 +43,7 @@ mod releases;
 mod remote;
 mod removal;
 mod rest_client;
+mod restored_stacks;
 mod services;
 mod sharing;
 mod sidecars;

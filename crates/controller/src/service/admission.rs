@@ -110,7 +110,7 @@ pub(super) fn check(state: &State, command: &Command, now: Timestamp) -> Result<
 }
 
 /// The state after a command. `None` if `apply` rejects it, which the proposal itself reports.
-fn applied(state: &State, command: &Command) -> Option<State> {
+pub(super) fn applied(state: &State, command: &Command) -> Option<State> {
     let mut after = state.clone();
     stack_planner::apply(&mut after, Entry::new(state.revision + 1, state.time), command.clone()).ok()?;
     Some(after)

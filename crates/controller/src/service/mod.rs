@@ -49,6 +49,7 @@ pub mod rebalance;
 pub mod registry;
 pub mod releases;
 mod restored_routes;
+mod restored_stacks;
 pub mod roles;
 mod route_changes;
 mod second_writers;

@@ -16,8 +16,8 @@ use stack_planner::{Command, State};
 
 use super::confinement::drops_net_raw;
 use super::{
-    Context, Deadline, Failure, admission, data_warnings, images, partial_deploy, preview, releases, secrets, shipping,
-    views, volume_backups,
+    Context, Deadline, Failure, admission, data_warnings, images, partial_deploy, preview, releases, restored_stacks,
+    secrets, shipping, views, volume_backups,
 };
 
 /// The maximum number of attempts for a deploy that races with other deploys.
@@ -176,8 +176,13 @@ async fn commit(
     let scope = (!named.is_empty()).then(|| partial_deploy::with_steps(&named, [&body.spec]));
     let hardened = harden(context, state, &mut body.spec, scope.as_ref());
     let (contents, mut data_warnings) = prepare(context, state, &name, &mut body, &named).await?;
-    let images = images::pin(context, state, &mut body.spec, &digests, deadline).await?;
+    let mut images = images::pin(context, state, &mut body.spec, &digests, deadline).await?;
     let (spec, _) = merged(state, &body.spec, &named)?;
+    // A deploy of single services is rejected anyway unless it describes their newer tasks.
+    if named.is_empty() {
+        let findings = restored_stacks::examine(state, (&spec, &contents), &mut images, &digests);
+        data_warnings.extend(findings.for_deploy(force)?);
+    }
     super::ingress_checks::preflight(context, state, &spec).await?;
     let is_mounted = |service: &ServiceSpec| {
         service
@@ -247,11 +252,13 @@ pub async fn plan(
 ) -> Result<PlanView, Failure> {
     let state = context.read().await?;
     harden(context, &state, &mut body.spec, None);
-    let (contents, data_warnings) = prepare(context, &state, &name, &mut body, &BTreeSet::new()).await?;
+    let (contents, mut data_warnings) = prepare(context, &state, &name, &mut body, &BTreeSet::new()).await?;
     if let Some(origin) = body.origin.as_ref().filter(|_| !body.prune) {
         stack_planner::release::origin::check(&state, &body.spec, origin)?;
     }
-    let images = images::pin(context, &state, &mut body.spec, &BTreeMap::new(), deadline).await?;
+    let built = BTreeMap::new();
+    let mut images = images::pin(context, &state, &mut body.spec, &built, deadline).await?;
+    data_warnings.extend(restored_stacks::examine(&state, (&body.spec, &contents), &mut images, &built).for_plan());
     let view = preview::dry_run(&state, context.store.time(), body.spec, body.expected_revision, contents, images);
     Ok(PlanView { data_warnings, ..view.map_err(|rejected| Failure::from(*rejected))? })
 }

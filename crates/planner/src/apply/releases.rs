@@ -19,6 +19,7 @@ use crate::rollout::status::status_of;
 use crate::rollout::verdict::{self, Verdict};
 use crate::rollout::{is_current, stable};
 use crate::state::{Service, Stack, State};
+use crate::volumes::reconciliation;
 
 fn find<'a>(state: &'a State, name: &StackName) -> Result<&'a Stack, Rejected> {
     state.stacks.get(name).filter(|stack| !stack.removing).ok_or_else(|| Rejected::UnknownStack { stack: name.clone() })
@@ -312,7 +313,12 @@ pub(super) fn update_file(
         };
         let mut services = BTreeSet::new();
         for (key, service) in state.services.iter().filter(|(key, _)| key.stack == stack.spec.name) {
-            if service.removing || !is_outdated(service) {
+            // Tasks that are newer than a restored backup may have it already. Their deploy waits for this update.
+            let mut newer = state.tasks_of(key).filter(|task| task.newer).flat_map(|task| &task.spec.files);
+            let has_it = newer.any(|file| file.name == name && file.content == id)
+                && reconciliation::check_replaceable(state, key).is_err()
+                && state.controllers_support(PROTOCOL_0_4);
+            if service.removing || has_it || !is_outdated(service) {
                 continue;
             }
             if service.rollout.is_rolled_back() {

@@ -2,13 +2,14 @@
 
 use std::collections::BTreeMap;
 
+use stack_impact::restored::{FirstDeploy, is_unverified};
 use stack_model::release::ReleaseOutcome;
 use stack_model::{HostState, Phase, Report, StackSpec};
 use stack_planner::apply::recovery::recover_without_controllers;
 use stack_planner::release::ReleaseOptions;
 use stack_planner::{Command, State, assignment};
 use stack_testkit::cluster::{Cluster, node};
-use stack_testkit::specs::{key, service, stack};
+use stack_testkit::specs::{digest, key, service, stack};
 
 use crate::releases::{end_newest, migrate, outcomes, release, roll_back, with_migration};
 
@@ -146,4 +147,31 @@ fn a_stack_of_jobs_alone_skips_only_its_newest_run() {
         cluster.decide();
         assert_eq!(cluster.active("app/migrate").len(), runs, "{number}");
     }
+}
+
+#[test]
+fn the_first_deploy_names_the_jobs_that_it_may_repeat_or_skip() {
+    let warnings = |cluster: &Cluster, spec: StackSpec| {
+        let (mut next, stack) = (cluster.clone(), &spec.name.clone());
+        next.deploy(spec);
+        assert!(is_unverified(&cluster.state, stack) && !is_unverified(&next.state, stack));
+        FirstDeploy { before: &cluster.state, after: &next.state, stack }.jobs().concat()
+    };
+    let (mut cluster, backup) = backed_up();
+    (1..=2).for_each(|number| migrate(&mut cluster, version(number), Phase::Complete));
+    roll_back(&mut cluster, false);
+    let lost = restore(&mut cluster, &backup);
+    assert!(warnings(&cluster, version(2)).contains("is skipped if"));
+
+    let mut without_evidence = cluster.clone();
+    report(&mut without_evidence, &backup, &[1, 2]);
+    assert_eq!(warnings(&without_evidence, version(0)), "");
+    assert!(warnings(&without_evidence, version(2)).contains("possibly for the second time"));
+
+    report(&mut cluster, &lost, &[1, 2]);
+    assert!(warnings(&cluster, version(1)).contains("does not run again"));
+    assert_eq!(warnings(&cluster, version(2)) + &warnings(&cluster, version(3)), "");
+    let mut rebuilt = version(2);
+    rebuilt.services.values_mut().for_each(|service| service.container.image.digest = Some(digest("rebuilt")));
+    assert!(warnings(&cluster, rebuilt).contains("another digest"));
 }

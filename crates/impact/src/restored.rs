@@ -1,0 +1,140 @@
+//! Pure. The first deploy of a stack after a restore. Its file is current, but the tags, external files and job results that it
+//! relies on are those of the backup.
+
+use std::collections::BTreeSet;
+
+use stack_model::{DesiredState, Digest, Phase, ServiceKey, StackName, Task, TaskFile, TaskSpec, Timestamp};
+use stack_planner::State;
+use stack_planner::rollout::{desired_slots, is_current};
+use stack_planner::state::Service;
+use stack_planner::volumes::reconciliation::{awaited_hosts, is_same_spec};
+
+/// Whether a stack may have changed after the backup in ways that no deploy has repeated yet.
+#[must_use]
+pub fn is_unverified(state: &State, stack: &StackName) -> bool {
+    state.unverified.stacks.contains(stack)
+        || adopted(state, stack).next().is_some()
+        || (!state.stacks.contains_key(stack) && awaited_hosts(state).is_some())
+}
+
+/// Whether the cluster stores an image, and has not changed its tags since the restore.
+#[must_use]
+pub fn is_image_of_backup(state: &State, digest: &Digest) -> bool {
+    state.images.manifests.get(digest).is_some_and(|stored| precedes_restore(state, stored.changed_at))
+}
+
+fn precedes_restore(state: &State, time: Timestamp) -> bool {
+    state.restored_at.is_some_and(|restored| time < restored)
+}
+
+fn adopted<'a>(state: &'a State, stack: &'a StackName) -> impl Iterator<Item = &'a Task> {
+    state.services_of(stack).flat_map(|(key, _)| state.tasks_of(key)).filter(|task| task.newer)
+}
+
+/// The states around such a deploy.
+pub struct FirstDeploy<'a> {
+    pub before: &'a State,
+    pub after: &'a State,
+    pub stack: &'a StackName,
+}
+
+impl FirstDeploy<'_> {
+    fn services(&self) -> impl Iterator<Item = (&ServiceKey, &Service)> {
+        self.after.services_of(self.stack).filter(|(_, service)| !service.removing)
+    }
+
+    /// What it would take back to the backup although the file does not say so, each with its remedy. `stale` are the image
+    /// references that the backup has resolved.
+    #[must_use]
+    pub fn downgrades(&self, stale: &BTreeSet<&str>) -> BTreeSet<String> {
+        let running: Vec<&TaskSpec> = adopted(self.before, self.stack).map(|task| &*task.spec).collect();
+        let mut found = BTreeSet::new();
+        for (_, service) in self.services() {
+            for image in service.task_spec.container.images().filter(|image| stale.contains(&*image.reference)) {
+                let others = running.iter().flat_map(|spec| spec.container.images());
+                let others = others.filter(|other| other.reference == image.reference && other.digest != image.digest);
+                if others.filter_map(|other| other.digest.as_ref()).any(|one| !is_image_of_backup(self.before, one)) {
+                    found.insert(format!(
+                        "image {} would go back to its version of the restored backup: load, push or build the newer one again",
+                        image.reference
+                    ));
+                }
+            }
+            for file @ TaskFile { kind, name, .. } in &service.task_spec.files {
+                let is_newer =
+                    |other: &TaskFile| (other.kind, &other.name) == (*kind, name) && other.content != file.content;
+                if self.is_file_of_backup(file) && running.iter().flat_map(|spec| &spec.files).any(is_newer) {
+                    found.insert(format!(
+                        "{kind} {name} would go back to its content of the restored backup: `stack {kind} update {name} FILE` sets \
+                         the newer one again"
+                    ));
+                }
+            }
+        }
+        found
+    }
+
+    fn is_file_of_backup(&self, file: &TaskFile) -> bool {
+        let stored = self.after.files(file.kind).get(&file.name);
+        stored.is_some_and(|stored| stored.content == file.content && precedes_restore(self.before, stored.stamp.time))
+    }
+
+    /// Warnings about external files. An update after the backup leaves no trace if no reported task has it.
+    #[must_use]
+    pub fn unverified_files(&self) -> BTreeSet<String> {
+        let files = self.services().flat_map(|(_, service)| &service.task_spec.files);
+        let warning = |TaskFile { kind, name, .. }: &TaskFile| {
+            format!("{kind} {name} has its content of the restored backup. If you updated it later, do so again")
+        };
+        files.filter(|file| self.is_file_of_backup(file)).map(warning).collect()
+    }
+
+    /// Warnings about the jobs that it may run a second time, or skip although they are wanted.
+    #[must_use]
+    pub fn jobs(&self) -> Vec<String> {
+        let Some(stack) = self.after.stacks.get(self.stack) else { return Vec::new() };
+        let jobs = self.services().filter(|(key, _)| stack.spec.runs_once(&key.service));
+        jobs.filter_map(|(key, service)| self.job(key, service)).collect()
+    }
+
+    fn job(&self, key: &ServiceKey, service: &Service) -> Option<String> {
+        let counts = |task: &Task| {
+            let is_complete = (task.desired, task.status.phase) == (DesiredState::Running, Phase::Complete);
+            is_current(service, task) && (task.is_active() || is_complete)
+        };
+        let slots = desired_slots(self.after, key, service);
+        let is_due = slots.into_iter().any(|slot| !self.after.tasks_in(key, slot).any(counts));
+        let newest = self.before.tasks_of(key).filter(|task| task.newer).max_by_key(|task| task.status.since);
+        let differing = newest.filter(|task| !is_same_spec(&task.spec, &service.task_spec));
+        if !is_due {
+            return differing.map(|_| {
+                format!(
+                    "the job {key} does not run again: this version of it has completed, though another one ran after it. \
+                     `stack restart {key}` repeats it"
+                )
+            });
+        }
+        if let Some(hosts) = awaited_hosts(self.after) {
+            return Some(format!(
+                "the job {key} is skipped if this version of it has completed before; `stack restart {key}` then repeats it. It \
+                 waits for {hosts}"
+            ));
+        }
+        let Some(run) = differing else {
+            return Some(format!(
+                "the job {key} runs, possibly for the second time: the restored cluster knows of no run on a lost host, nor of one \
+                 before a removal"
+            ));
+        };
+        let mut rebuilt = TaskSpec::clone(&run.spec);
+        rebuilt.container.image.clone_from(&service.task_spec.container.image);
+        let is_same_name = service.task_spec.container.image.reference.split('@').next()
+            == run.spec.container.image.reference.split('@').next();
+        (is_same_name && is_same_spec(&rebuilt, &service.task_spec)).then(|| {
+            format!(
+                "the job {key} has run since the restored backup, and runs again if its image has another digest, as after a \
+                 build on another host"
+            )
+        })
+    }
+}

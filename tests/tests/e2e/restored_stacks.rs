@@ -1,0 +1,51 @@
+//! The first deploy after a restore takes nothing back to the backup unasked.
+
+use std::fs;
+
+use stack_testenv::namespaced::text;
+
+use crate::cluster;
+use crate::commands::on_ok;
+use crate::inventory::rebuild;
+use crate::storage::{must, project, shell};
+
+#[test]
+fn a_tag_and_a_secret_of_the_backup_replace_no_newer_ones() {
+    let cluster = cluster(2, 1, &[]);
+    let (backup, passphrase) = (cluster.file("cluster.age", ""), cluster.file("passphrase", "correct horse"));
+    fs::create_dir(cluster.scratch().join("image")).unwrap();
+    let build = |version: &str| {
+        let _ = cluster.file("image/Dockerfile", &format!("FROM busybox:test\nENV CODE={version}\n"));
+        must(&cluster, &["build", &cluster.file("build.yml", "name: shop\nservices: {code: {build: ./image}}")]);
+    };
+    let secret = |verb: &str, content: &str| must(&cluster, &["secret", verb, "key", &cluster.file("key", content)]);
+    let deploy = |version: &str| {
+        let keys = format!("image: shop-code, pull_policy: never, secrets: [key], environment: {{FILE: {version}}}");
+        let file = project(&cluster, &[("db", &keys)]);
+        fs::write(&file, fs::read_to_string(&file).unwrap() + "secrets: {key: {external: true}}").unwrap();
+        let output = cluster.stack(&["deploy", &file, "--stable", "0s"]);
+        if output.status.success() { Ok(text(&output)) } else { Err(text(&output)) }
+    };
+    build("old");
+    secret("create", "old");
+    deploy("old").unwrap();
+    must(&cluster, &["cluster", "backup", &backup, "--passphrase-file", &passphrase, "--images"]);
+    build("new");
+    secret("update", "new");
+    deploy("new").unwrap();
+
+    rebuild(&cluster, "node1");
+    on_ok(&cluster, "node1", &["cluster", "restore", &backup, "--passphrase-file", &passphrase]);
+    cluster.wait("the reports of all hosts", || {
+        let doctor = text(&cluster.stack(&["doctor"]));
+        (!doctor.contains("has not reported since the restore")).then_some(()).ok_or(doctor)
+    });
+    let named = |output: String| ["image shop-code", "secret key"].map(|name| output.contains(name));
+    assert_eq!(named(deploy("new").unwrap_err()), [true, true]);
+    secret("update", "new");
+    assert_eq!(named(deploy("new").unwrap_err()), [true, false]);
+    build("new");
+    assert_eq!(named(deploy("new").unwrap()), [false, false]);
+    assert_eq!(shell(&cluster, "shop/db", "echo $CODE $FILE; cat /run/secrets/key"), "new new new");
+    cluster.down();
+}
