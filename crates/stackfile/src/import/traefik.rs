@@ -219,6 +219,12 @@ impl<'a> Configuration<'a> {
             route.set_tls(has_tls || entry_points.iter().any(|name| self.port_of(name) == Some("443")));
         }
 
+        if has_tls && !router.contains_key("tls.certresolver") && !route.keys.contains_key("tls") {
+            route
+                .notes
+                .push("routers without `certresolver` get ACME certificates too; `tls` sets your own".to_owned());
+        }
+
         let is_used = |name: &str| protocol == "http" && (entry_points.is_empty() || entry_points.contains(&name));
         let inherited =
             self.entry_points.iter().filter(|(key, _)| key.strip_suffix(".http.middlewares").is_some_and(is_used));

@@ -23,7 +23,8 @@ services:
         - traefik.http.routers.api.rule=Host(`shop.test`) && PathPrefix(`/api/`)
         - traefik.http.routers.api.priority=99
         - traefik.http.routers.api.tls=true
-        - traefik.http.routers.api.middlewares=login,strip,slow
+        - traefik.http.routers.api.middlewares=login,strip,slow,unlimited
+        - traefik.http.middlewares.unlimited.ratelimit.average=0
         - traefik.http.middlewares.strip.stripprefix.prefixes=/api
         - traefik.http.middlewares.slow.ratelimit.average=5
         - traefik.http.middlewares.login.forwardauth.address=http://login:9091/verify

@@ -118,10 +118,14 @@ fn apply(configuration: &Configuration<'_>, name: &str, unread: &mut Unread, rou
             let (period, burst) =
                 (unread.take("period").unwrap_or("1".to_owned()), unread.take("burst").unwrap_or("1".to_owned()));
             let period = if number(&period).is_number() { period + "s" } else { period };
-            route.set(
-                "rate_limit",
-                json!({"requests": number(&unread.take("average")?), "period": period, "burst": number(&burst)}),
-            );
+            // 0 turns Traefik's limit off.
+            let average = unread.take("average")?;
+            if average != "0" {
+                route.set(
+                    "rate_limit",
+                    json!({"requests": number(&average), "period": period, "burst": number(&burst)}),
+                );
+            }
         }
         "basicauth" => {
             let are_bcrypt = unread
