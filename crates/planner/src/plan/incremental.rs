@@ -116,7 +116,9 @@ impl Planner {
         let protocol = |state: &State| {
             state.controllers.keys().map(|id| state.nodes.get(id).map(|node| node.description.protocol)).min()
         };
-        if now < self.now || before.reconciliation != state.reconciliation || protocol(&before) != protocol(state) {
+        let affects_all = before.reconciliation != state.reconciliation
+            || before.alerts.refusing_upstreams != state.alerts.refusing_upstreams;
+        if now < self.now || affects_all || protocol(&before) != protocol(state) {
             self.dirty.extend(state.stacks.keys().chain(state.services.keys().map(|key| &key.stack)).cloned());
         }
         self.now = now;

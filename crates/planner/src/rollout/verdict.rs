@@ -20,6 +20,8 @@ pub(crate) const CRASH_LOOP_RESTARTS: u32 = 3;
 const MIN_STEADY_RUN: Milliseconds = Milliseconds::from_seconds(10);
 /// Within this time after a release, the leader has probed its routes.
 const FIRST_PROBE: Milliseconds = Milliseconds::from_seconds(15);
+/// How long a route may refuse connections before an atomic release fails. Without a health check, a task is ready before it listens.
+const LISTEN_TIMEOUT: Milliseconds = Milliseconds::from_seconds(60);
 /// How long a rejected task is retried, possibly on other nodes, before its release fails.
 const PLACEMENT_TIMEOUT: Milliseconds = Milliseconds::from_seconds(3);
 
@@ -72,10 +74,15 @@ pub fn evaluate(state: &State, stack: &Stack, now: Timestamp) -> Option<Evaluati
         let has_replicas = |spec: &ServiceSpec| spec.mode.slots() != Some(0);
         let is_scaled_away = !has_replicas(&service.spec) && released.services.get(name).is_some_and(has_replicas);
         let outsiders = gates::awaited_outside(state, (key, service), &release.services);
+        let is_probed = release.atomic && service.spec.ingress.iter().any(|route| route.redirect.is_none());
+        let serving = last_ready(state, key, service).filter(|_| is_probed).map(|ready| ready.max(version.time));
+        let refusing = serving.and_then(|serving| Some(refuses_since(state, key, service, version.time)?.max(serving)));
         let problem = if service.removing || (service.stopped && is_automatic_rollback) {
             None
         } else if service.stopped || is_scaled_away {
             Some(format!("{name} was stopped before its release ended"))
+        } else if refusing.is_some_and(|since| since + LISTEN_TIMEOUT <= now) {
+            Some(format!("no task of {name} accepts connections on the port and in the protocol of its route"))
         } else {
             failed_update(name, service, release.atomic)
                 .or_else(|| former_version(state, key, service))
@@ -101,9 +108,13 @@ pub fn evaluate(state: &State, stack: &Stack, now: Timestamp) -> Option<Evaluati
         } else if ready_at > now {
             wake_times.push(ready_at);
             reasons.push(format!("{name} must stay ready for {}", release.min_ready));
+        } else if refusing.is_some() || serving.is_some_and(|since| since + FIRST_PROBE > now) {
+            wake_times.extend(serving.map(|since| since + FIRST_PROBE).filter(|end| *end > now));
+            reasons.push(format!("{name} must accept connections for its routes"));
         } else {
             continue;
         }
+        wake_times.extend(refusing.map(|since| since + LISTEN_TIMEOUT).filter(|end| *end > now));
         unproven.insert(name.clone());
     }
     let Some((name, service, mut reason)) = failure else {
@@ -144,15 +155,6 @@ pub(crate) struct LateEvidence {
 
 pub(crate) fn late_evidence(state: &State, stack: &Stack) -> LateEvidence {
     let Some((version, release)) = stack.latest_release() else { return LateEvidence::default() };
-    let refuses_since = |key: &ServiceKey, service: &Service| {
-        service
-            .spec
-            .ingress
-            .iter()
-            .filter_map(|route| state.alerts.refusing_upstreams.get(&route.upstream(key)))
-            .min()
-            .copied()
-    };
     let is_steady = |task: &Task| {
         let time = if task.status.restarts == 0 { release.min_ready } else { release.min_ready.max(MIN_STEADY_RUN) };
         task.ready_since.is_some_and(|since| since + time <= state.time)
@@ -162,7 +164,7 @@ pub(crate) fn late_evidence(state: &State, stack: &Stack) -> LateEvidence {
         status.converged
             && (status.desired > 0 || service.runs.is_some())
             && service.rollout == Rollout::Complete
-            && refuses_since(key, service).is_none()
+            && refuses_since(state, key, service, Timestamp(0)).is_none()
             && !stable::has_lost_its_update(state, key, service)
             && current_tasks(state, key, service).filter(|task| task.is_active()).all(is_steady)
     };
@@ -173,7 +175,9 @@ pub(crate) fn late_evidence(state: &State, stack: &Stack) -> LateEvidence {
         };
         let was_untried = released.is_some_and(|released| released.mode.slots() == Some(0));
         (was_untried && current_tasks(state, key, service).map(is_broken).min() == Some(true))
-            || refuses_since(key, service).zip(release.ended_at).is_some_and(|(since, end)| since <= end + FIRST_PROBE)
+            || refuses_since(state, key, service, Timestamp(0))
+                .zip(release.ended_at)
+                .is_some_and(|(since, end)| since <= end + FIRST_PROBE)
     };
     let unproven = state.services_of(&stack.spec.name).filter(|(key, _)| release.unproven.contains(&key.service));
     let judged = state.services_of(&stack.spec.name).filter(|(key, _)| release.services.contains(&key.service));
@@ -181,6 +185,13 @@ pub(crate) fn late_evidence(state: &State, stack: &Stack) -> LateEvidence {
         recovered: unproven.filter(works).map(|(key, _)| key.service.clone()).collect(),
         disproved: judged.filter(has_never_worked).map(|(key, _)| key.service.clone()).collect(),
     }
+}
+
+/// Ignores the routes that were dead before `start`.
+fn refuses_since(state: &State, key: &ServiceKey, service: &Service, start: Timestamp) -> Option<Timestamp> {
+    let times =
+        service.spec.ingress.iter().filter_map(|route| state.alerts.refusing_upstreams.get(&route.upstream(key)));
+    times.copied().filter(|since| *since >= start).min()
 }
 
 /// The tasks of the current version that were not told to stop.

@@ -541,6 +541,30 @@ fn a_release_whose_route_never_worked_is_no_target() {
 }
 
 #[test]
+fn an_atomic_release_is_rolled_back_if_its_route_stays_dead() {
+    let routed = |image, port| {
+        stack("app", [("web", service(image).with(|spec| spec.ingress.push(IngressRoute::new("a.test", port))))])
+    };
+    let probed = |cluster: &mut Cluster, refusing: &[&str]| {
+        let change = AlertChange::RefusingUpstreams(refusing.iter().map(|&name| name.to_owned()).collect());
+        cluster.pass(8_000);
+        cluster.settle();
+        cluster.must(Command::ChangeAlerts { change });
+    };
+    for (image, later, port) in [("web:2", &["app/web:81"][..], 80), ("web:1", &["app/web:81"], 80), ("web:2", &[], 81)]
+    {
+        let mut cluster = deployed(1, routed("web:1", 80));
+        release(&mut cluster, routed(image, 81), None, ReleaseOptions { atomic: true, ..Default::default() }).unwrap();
+        cluster.settle();
+        probed(&mut cluster, &["app/web:81"]);
+        probed(&mut cluster, later);
+        cluster.settle_over_time();
+        assert_eq!(cluster.service("app/web").spec.ingress[0].port, IngressRoute::new("a.test", port).port, "{image}");
+        assert_eq!(outcomes(&cluster).last(), Some(&Succeeded));
+    }
+}
+
+#[test]
 fn a_release_without_replicas_is_no_target_once_its_first_tasks_have_failed() {
     let version = |image, count| stack("app", [("web", service(image).replicas(count))]);
     let mut cluster = deployed(1, version("web:1", 1));
