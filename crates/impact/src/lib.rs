@@ -2,5 +2,6 @@
 
 pub mod data_warnings;
 pub mod events;
+pub mod origin;
 pub mod restored;
 pub mod watchers;

@@ -4,7 +4,6 @@
 //! over its services. An outcome never changes afterwards.
 
 pub mod history;
-pub mod origin;
 pub mod overlay;
 pub(crate) mod replay;
 pub mod rollback;

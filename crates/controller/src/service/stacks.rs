@@ -207,7 +207,7 @@ async fn commit(
         let state = context.store.state();
         let (spec, scope) = merged(&state, &body.spec, &named)?;
         if let Some(origin) = checked_origin {
-            stack_planner::release::origin::check(&state, &spec, origin)?;
+            stack_impact::origin::check(&state, &spec, origin)?;
         }
         let expected_revision =
             if reads_stack { Some(preview::revision(&state, &name)) } else { body.expected_revision };
@@ -254,7 +254,7 @@ pub async fn plan(
     harden(context, &state, &mut body.spec, None);
     let (contents, mut data_warnings) = prepare(context, &state, &name, &mut body, &BTreeSet::new()).await?;
     if let Some(origin) = body.origin.as_ref().filter(|_| !body.prune) {
-        stack_planner::release::origin::check(&state, &body.spec, origin)?;
+        stack_impact::origin::check(&state, &body.spec, origin)?;
     }
     let built = BTreeMap::new();
     let mut images = images::pin(context, &state, &mut body.spec, &built, deadline).await?;

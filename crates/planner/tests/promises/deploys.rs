@@ -1,8 +1,8 @@
 //! Deploys that are repeated, come from another project, or follow a failed one.
 
+use stack_impact::origin;
 use stack_model::spec::FailureAction;
 use stack_model::{Origin, Phase, ProposalId, StackSpec};
-use stack_planner::release::origin;
 use stack_planner::{Command, Entry, Rejected, UpdateState, apply};
 use stack_testkit::cluster::Cluster;
 use stack_testkit::specs::{Service, service, stack};

@@ -2,9 +2,7 @@
 
 use stack_model::spec::StackSpec;
 use stack_model::{Origin, ServiceName};
-
-use crate::rejected::Rejected;
-use crate::state::State;
+use stack_planner::{Rejected, State};
 
 /// Rejects a deploy if the stack is named after its folder, the existing stack came from a different project, and the
 /// deploy would remove some of its services.
