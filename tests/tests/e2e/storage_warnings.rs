@@ -406,6 +406,26 @@ fn a_file_in_a_written_directory_is_shared_and_another_project_is_told_that_it_i
 }
 
 #[test]
+fn the_removal_of_a_service_takes_no_fresh_write_from_an_unchanged_one_in_silence() {
+    let cluster = cluster(2, 1, &[]);
+    fs::create_dir_all(cluster.scratch().join("data/db")).unwrap();
+    let _ = [cluster.file("data/seed", "shipped"), cluster.file("settings", "shipped")];
+    let db = ("db", "volumes: ['./data/db:/db', './settings:/settings:ro']");
+    let (files, writer) = (("files", "volumes: ['./data:/data']"), ("writer", "volumes: ['./settings:/settings']"));
+    deploy(&cluster, &[db, files, writer]);
+    shell(&cluster, "shop/db", "touch /db/row");
+    let output = text(&cluster.stack(&["deploy", &project(&cluster, &[db, writer])]));
+    assert!(output.contains("the data of `./data/db` is in volume shop_data"), "{output}");
+
+    shell(&cluster, "shop/writer", "echo written >/settings");
+    let output = deploy(&cluster, &[db, files]);
+    assert!(output.contains("`db` gets the file of your project at /settings"), "{output}");
+    deploy(&cluster, &[("db", &db.1.replace(":ro", "")), files]);
+    assert_eq!(shell(&cluster, "shop/db", "cat /settings; ls /db"), "written row");
+    cluster.down();
+}
+
+#[test]
 fn data_is_carried_over_to_the_host_of_the_new_stack() {
     let cluster = cluster(3, 1, &[]);
     fs::create_dir(cluster.scratch().join("data")).unwrap();

@@ -95,6 +95,33 @@ fn volume_at<'a>(container: &'a ContainerSpec, target: &str) -> Option<&'a Strin
 
 /// Pure. Rejects a deploy that would detach the data of an unchanged relative mount.
 pub(super) fn check(state: &ClusterState, spec: &StackSpec) -> Result<(), Failure> {
+    check_with(state, spec, None)
+}
+
+/// Like [`check`]. Hosts report a first write late, so they are asked if the result depends on one.
+pub(super) async fn check_on_hosts(context: &Context, state: &ClusterState, spec: &StackSpec) -> Result<(), Failure> {
+    check(state, spec)?;
+    let mounts = state.stacks.get(&spec.name).into_iter().flat_map(|stack| stack.spec.relative_mounts());
+    let writable: BTreeSet<String> =
+        mounts.filter(|(_, mount)| mount.writable).map(|(key, _)| format!("{}_{key}", spec.name)).collect();
+    for volume in writable {
+        let Err(failure) = check_with(state, spec, Some(&volume)) else { continue };
+        let path = routes::fill(routes::HOST_VOLUME_PREVIEW.path, &[&volume]);
+        let body = HostMountRequest { listing: None, is_for_data: false, tmpfs: Vec::new() };
+        let nodes: BTreeSet<NodeId> = volumes::tasks(state, &volume).map(|task| task.node).collect();
+        for node in nodes.iter().filter(|node| state.is_up(**node)).filter_map(|node| state.nodes.get(node)) {
+            let preview: HostMountPreview =
+                hosts::call_with(context, node, (http::Method::POST, &path), Some(&body), HOST_TIMEOUT).await?;
+            if preview.is_written {
+                return Err(failure);
+            }
+        }
+    }
+    Ok(())
+}
+
+fn check_with(state: &ClusterState, spec: &StackSpec, unreported: Option<&str>) -> Result<(), Failure> {
+    let has_data = |volume: &str| state.volumes.contains_key(volume) || unreported == Some(volume);
     let reject = |message: String, hint: &str| Err(Failure::new(ErrorCode::Unprocessable, message).with_hint(hint));
     if let Some((_, mount)) = spec.relative_mounts().find(|(_, mount)| mount.files == Shipment::Pending) {
         return reject(format!("the files of `{}` were not uploaded", mount.source), "deploy with `stack deploy`");
@@ -108,9 +135,7 @@ pub(super) fn check(state: &ClusterState, spec: &StackSpec) -> Result<(), Failur
     let places = sources(spec);
     for (source, (key, subpath)) in sources(old) {
         let volume = full_name(old, key);
-        if let Some((new, _)) =
-            places.get(&source).filter(|new| **new != (key, subpath) && state.volumes.contains_key(&volume))
-        {
+        if let Some((new, _)) = places.get(&source).filter(|new| **new != (key, subpath) && has_data(&volume)) {
             let cause = match subpath {
                 None => "a volume, config or path with a similar name was added, removed or moved".to_owned(),
                 Some(_) => "the mount of a path around it was removed, or the client is an older release".to_owned(),
@@ -125,7 +150,7 @@ pub(super) fn check(state: &ClusterState, spec: &StackSpec) -> Result<(), Failur
             );
         }
     }
-    for (key, mount) in spec.relative_mounts().filter(|(key, _)| state.volumes.contains_key(&full_name(spec, key))) {
+    for (key, mount) in spec.relative_mounts().filter(|(key, _)| has_data(&full_name(spec, key))) {
         let Some((_, former)) =
             old.relative_mounts().find(|(other, former)| *other == key && former.source != mount.source)
         else {
@@ -165,7 +190,7 @@ pub(super) fn check(state: &ClusterState, spec: &StackSpec) -> Result<(), Failur
             let is_relative = new.is_some_and(|new| after.relative_mounts.contains_key(new));
             let mut mounted = after.mounts.iter().filter_map(|mount| volume_at(after, &mount.target));
             let stays = mounted.any(|key| full_name(spec, key) == volume);
-            if stays || !(was_relative || is_relative) || !state.volumes.contains_key(&volume) {
+            if stays || !(was_relative || is_relative) || !has_data(&volume) {
                 continue;
             }
             let is_below =

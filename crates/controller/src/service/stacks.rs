@@ -129,7 +129,7 @@ async fn prepare(
     let command =
         Command::PutStack { spec: Box::new(spec.clone()), expected_revision: None, contents: contents.clone() };
     context.check(state, &command)?;
-    shipping::check(state, &spec)?;
+    shipping::check_on_hosts(context, state, &spec).await?;
     let data_warnings = data_warnings::of_stack(context, state, (&spec, &contents), body.origin.as_ref());
     volume_backups::check_targets(context, state, &spec, &contents).await?;
     Ok((contents, data_warnings))

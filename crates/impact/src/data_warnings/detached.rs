@@ -69,7 +69,12 @@ pub(super) fn warnings(
                 && !task.spec.volumes.contains_key(old.key)
         };
         let volume = data.expansions(old).pop_first().or_else(|| data.of(&old.name));
-        warnings.extend(volume.is_none().then(|| unreported_writes(state, spec, old)).flatten());
+        let mounts = || before.iter().chain(&stable).filter(|other| other.name == old.name);
+        let unreported = mounts().filter(|_| volume.is_none()).find_map(|one| unreported_writes(state, spec, one));
+        if volume.is_some() || unreported.is_some() {
+            warnings.extend(mounts().filter_map(|one| replaced_by_config(spec, one)));
+        }
+        warnings.extend(unreported);
         let Some(volume) = volume.filter(|_| !state.newer_tasks().any(has_left)) else { continue };
         // What a failed release has put into its volume is older than what the stable version has written since.
         let is_stable = stable.iter().any(|one| one.name == old.name);
@@ -119,6 +124,16 @@ pub(super) fn warnings(
         ));
     }
     warnings
+}
+
+/// A single file becomes a config once no service can write to it, also for a service that has not changed.
+fn replaced_by_config(spec: &StackSpec, old: &Mounted<'_>) -> Option<String> {
+    let Mounted { service, target, name, .. } = old;
+    old.source?;
+    spec.services.get(*service)?.container.configs.iter().find(|config| config.target == *target)?;
+    Some(format!(
+        "`{service}` gets the file of your project at {target}, without the changes in volume {name}. To keep them, mount it without `:ro`"
+    ))
 }
 
 /// Hosts report the first write to a relative mount late, and a program may save its state only when it ends.
