@@ -74,6 +74,21 @@ impl FirstDeploy<'_> {
         found
     }
 
+    /// Warnings about newer tasks whose service it leaves as in the backup. The file may come from an outdated checkout.
+    #[must_use]
+    pub fn reverted(&self) -> Vec<String> {
+        let is_reverted = |(key, service): &(&ServiceKey, &Service)| {
+            let is_deployed = |spec: &TaskSpec| is_same_spec(spec, &service.task_spec);
+            self.before.services.get(*key).is_some_and(|old| is_deployed(&old.task_spec))
+                && !self.before.is_placeholder(key)
+                && self.before.tasks_of(key).any(|task| task.newer && task.is_active() && !is_deployed(&task.spec))
+        };
+        let warning = |(key, _)| {
+            format!("{key} goes back to its version of the restored backup, although a newer one is running")
+        };
+        self.services().filter(is_reverted).map(warning).collect()
+    }
+
     fn is_file_of_backup(&self, file: &TaskFile) -> bool {
         let stored = self.after.files(file.kind).get(&file.name);
         stored.is_some_and(|stored| stored.content == file.content && precedes_restore(self.before, stored.stamp.time))
@@ -104,7 +119,9 @@ impl FirstDeploy<'_> {
         };
         let slots = desired_slots(self.after, key, service);
         let is_due = slots.into_iter().any(|slot| !self.after.tasks_in(key, slot).any(counts));
-        let newest = self.before.tasks_of(key).filter(|task| task.newer).max_by_key(|task| task.status.since);
+        let is_changed = self.before.services.get(key).is_none_or(|old| old.version != service.version);
+        let runs = self.before.tasks_of(key).filter(|task| task.newer || (is_changed && !is_due));
+        let newest = runs.max_by_key(|task| task.status.since);
         let differing = newest.filter(|task| !is_same_spec(&task.spec, &service.task_spec));
         if !is_due {
             return differing.map(|_| {
@@ -126,6 +143,13 @@ impl FirstDeploy<'_> {
                  before a removal"
             ));
         };
+        let is_earlier =
+            |task: &Task| task.status.phase == Phase::Complete && is_same_spec(&task.spec, &service.task_spec);
+        if self.before.tasks_of(key).any(is_earlier) {
+            return Some(format!(
+                "the job {key} runs again in an earlier version, after a newer one that the restored backup lacks"
+            ));
+        }
         let mut rebuilt = TaskSpec::clone(&run.spec);
         rebuilt.container.image.clone_from(&service.task_spec.container.image);
         let is_same_name = service.task_spec.container.image.reference.split('@').next()

@@ -9,6 +9,7 @@ use stack_model::spec::RestartCondition;
 use stack_model::{DesiredState, Exit, Health, Milliseconds, Phase, ServiceKey, ServiceName, Slot, Task, Timestamp};
 use stack_planner::names::{because, located};
 use stack_planner::rollout::{stable, verdict};
+use stack_planner::volumes::reconciliation::check_replaceable;
 use stack_planner::{Service, ServiceStatus, State, desired_slots, is_current, renames, service_status, volumes};
 
 use super::hosts::lost_key;
@@ -35,6 +36,7 @@ pub(super) fn find(state: &State, now: Timestamp) -> Vec<Finding> {
                 .failed_job()
                 .or_else(|| subject.hung_job())
                 .or_else(|| subject.crash_loop().filter(|_| retries_forever(service)))
+                .or_else(|| subject.newer_run())
         } else {
             let failure = subject.crash_loop().or_else(|| subject.missing_replicas());
             let failure = failure.or_else(|| subject.without_host()).or_else(|| subject.refused_route());
@@ -389,6 +391,15 @@ impl Subject<'_> {
         let hint = format!("deploy the files of the running version of {}", self.key.stack);
         let finding = self.finding(AlertKind::MissingReplicas, "runs a version that the restored backup lacks", hint);
         Some(finding.details(["neither a replacement of its tasks nor a rollback can restore that version".to_owned()]))
+    }
+
+    /// A running newer task of the stack already asks for the deploy.
+    fn newer_run(&self) -> Option<Finding> {
+        check_replaceable(self.state, self.key).err()?;
+        let is_reported = self.state.newer_tasks().any(|task| task.service.stack == self.key.stack);
+        let hint = format!("deploy the current files of {}: its services may have older versions", self.key.stack);
+        (!is_reported)
+            .then(|| self.finding(AlertKind::JobFailed, "has run in a version that the restored backup lacks", hint))
     }
 
     fn failed_job(&self) -> Option<Finding> {

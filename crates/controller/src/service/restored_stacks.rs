@@ -16,7 +16,7 @@ const STALE_TAG: &str = "its tag is from the restored backup. If you loaded or p
 pub(super) struct Findings {
     downgrades: Vec<String>,
     jobs: Vec<String>,
-    files: Vec<String>,
+    others: Vec<String>,
 }
 
 /// Also adds warnings to `images`. The client has compared those in `built` with their sources.
@@ -48,21 +48,21 @@ pub(super) fn examine(
     Findings {
         downgrades: deploy.downgrades(&stale).into_iter().collect(),
         jobs: deploy.jobs(),
-        files: deploy.unverified_files().into_iter().collect(),
+        others: deploy.reverted().into_iter().chain(deploy.unverified_files()).collect(),
     }
 }
 
 impl Findings {
     pub(super) fn for_plan(self) -> Vec<String> {
-        [self.downgrades, self.jobs, self.files].concat()
+        [self.downgrades, self.jobs, self.others].concat()
     }
 
     /// Returns the warnings. A forced deploy is meant to repeat all jobs.
     pub(super) fn for_deploy(self, is_forced: bool) -> Result<Vec<String>, Failure> {
         if is_forced {
-            Ok([self.downgrades, self.files].concat())
+            Ok([self.downgrades, self.others].concat())
         } else if self.downgrades.is_empty() {
-            Ok([self.jobs, self.files].concat())
+            Ok([self.jobs, self.others].concat())
         } else {
             Err(Failure::new(ErrorCode::Conflict, self.downgrades.join("; "))
                 .with_hint("`--force` deploys what the backup has, and repeats all jobs"))

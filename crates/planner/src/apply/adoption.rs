@@ -56,7 +56,11 @@ pub(super) fn reconcile(state: &mut State, host: HostState) -> bool {
     if state.controllers_support(PROTOCOL_0_4) {
         super::restored_ports::settle(state, node);
     }
+    let is_decided = |task: &&Task| state.reconciliation.as_ref().is_some_and(|found| found.is_decided(&task.service));
+    let late = state.tasks_on(node).filter(|task| task.is_active() && !were_active.contains(&task.id));
+    let late: Vec<TaskId> = late.filter(is_decided).map(|task| task.id).collect();
     reconciliation::dismiss(state, node);
+    runs::settle_rollbacks(state, &late);
     behind_standbys(state).into_iter().for_each(|task| lose(state, task));
     true
 }

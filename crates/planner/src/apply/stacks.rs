@@ -174,9 +174,12 @@ fn store_stack(state: &mut State, deploy: Deploy, entry: &Entry) -> Result<Appli
     }
     let mut released: BTreeSet<ServiceKey> = desired.keys().cloned().chain(gone.into_iter().filter(in_scope)).collect();
     let mut follows_restore = false;
+    let migrated: BTreeSet<ServiceKey> =
+        desired.keys().filter(|key| reconciliation::newer_job(state, key).is_some()).cloned().collect();
     for (key, (service, task_spec)) in desired {
         let ran_newer = state.controllers_support(PROTOCOL_0_4)
             && (reconciliation::check_replaceable(state, &key).is_err()
+                || migrated.contains(&key)
                 || state.ingress.closed(&key.stack).next().is_some());
         let was_stopped = state.services.get(&key).is_some_and(|service| service.stopped);
         put_service(state, key.clone(), service, task_spec, (options.force, only_scales), request);

@@ -120,6 +120,27 @@ pub(crate) fn awaits_volume(state: &State, key: &ServiceKey, service: &Service, 
     Some(format!("newer data of volume `{name}` may be on {}", awaited_hosts(state)?))
 }
 
+/// A job that has run in a version that the backup lacks, and that a service depends on or shares a volume with. It may have migrated
+/// the data, so the restored version of the service must not start, unless it is known to run beside that job.
+pub(crate) fn newer_job<'a>(state: &'a State, key: &'a ServiceKey) -> Option<&'a ServiceKey> {
+    let service = state.services.get(key).filter(|service| !state.newer.is_empty() && !service.is_sidecar())?;
+    let is_confirmed = |task: &Task| {
+        let has_run_since = task.ended_at.is_none_or(|end| state.restored_at.is_some_and(|restored| end > restored));
+        has_run_since
+            && task.status.phase != Phase::Lost
+            && !state.is_pending(task.node)
+            && is_same_spec(&task.spec, &service.task_spec)
+    };
+    let is_related = |job: &&ServiceKey| {
+        let shares = |spec: &TaskSpec| spec.volumes.keys().any(|name| service.task_spec.volumes.contains_key(name));
+        let is_dependency = service.spec.depends_on.contains_key(&job.service);
+        (runs_once(state, job) || (state.is_placeholder(job) && state.tasks_of(job).any(Task::is_adopted_run)))
+            && newer_specs(state, job).any(|spec| is_dependency || shares(spec))
+    };
+    let mut others = state.services_of(&key.stack).map(|(other, _)| other).filter(|other| *other != key);
+    others.find(is_related).filter(|_| !state.tasks_of(key).any(is_confirmed))
+}
+
 /// Why the slot of a task that ended after the backup stays empty.
 pub(crate) fn awaits_successor(state: &State, last: &Task) -> Option<String> {
     let has_ended_since = last.status.phase == Phase::Lost && last.revision <= waiting(state)?.backup;

@@ -21,6 +21,8 @@ fn version(number: u32) -> StackSpec {
 fn restore(cluster: &mut Cluster, backup: &State) -> State {
     let lost = std::mem::replace(&mut cluster.state, backup.clone());
     recover_without_controllers(&mut cluster.state, cluster.now, None);
+    cluster.state.restored_at = Some(cluster.now);
+    cluster.pass(1);
     lost
 }
 
@@ -155,7 +157,8 @@ fn the_first_deploy_names_the_jobs_that_it_may_repeat_or_skip() {
         let (mut next, stack) = (cluster.clone(), &spec.name.clone());
         next.deploy(spec);
         assert!(is_unverified(&cluster.state, stack) && !is_unverified(&next.state, stack));
-        FirstDeploy { before: &cluster.state, after: &next.state, stack }.jobs().concat()
+        let deploy = FirstDeploy { before: &cluster.state, after: &next.state, stack };
+        deploy.jobs().concat() + &deploy.reverted().concat()
     };
     let (mut cluster, backup) = backed_up();
     (1..=2).for_each(|number| migrate(&mut cluster, version(number), Phase::Complete));
@@ -171,7 +174,64 @@ fn the_first_deploy_names_the_jobs_that_it_may_repeat_or_skip() {
     report(&mut cluster, &lost, &[1, 2]);
     assert!(warnings(&cluster, version(1)).contains("does not run again"));
     assert_eq!(warnings(&cluster, version(2)) + &warnings(&cluster, version(3)), "");
+    let outdated = warnings(&cluster, version(0));
+    assert!(
+        outdated.contains("runs again in an earlier version") && outdated.contains("app/web goes back"),
+        "{outdated}"
+    );
     let mut rebuilt = version(2);
     rebuilt.services.values_mut().for_each(|service| service.container.image.digest = Some(digest("rebuilt")));
     assert!(warnings(&cluster, rebuilt).contains("another digest"));
+}
+
+#[test]
+fn a_rollback_after_the_backup_still_skips_a_job_that_ran_before_it() {
+    let (mut cluster, _) = backed_up();
+    migrate(&mut cluster, version(1), Phase::Complete);
+    let backup = cluster.state.clone();
+    roll_back(&mut cluster, false);
+    let lost = restore(&mut cluster, &backup);
+    for early in 0..=2 {
+        let mut cluster = cluster.clone();
+        report(&mut cluster, &lost, &[1, 2][..early]);
+        cluster.deploy(version(0));
+        cluster.decide();
+        report(&mut cluster, &lost, &[1, 2][early..]);
+        cluster.settle_over_time();
+        assert!(cluster.active("app/migrate").is_empty(), "{early}");
+        assert_eq!(outcomes(&cluster).last(), Some(&ReleaseOutcome::Succeeded), "{early}");
+    }
+}
+
+#[test]
+fn the_version_of_the_backup_never_starts_after_a_newer_migration() {
+    let (mut cluster, backup) = backed_up();
+    migrate(&mut cluster, version(1), Phase::Complete);
+    cluster.scale("app/web", 0);
+    cluster.settle_over_time();
+    let lost = restore(&mut cluster, &backup);
+    report(&mut cluster, &lost, &[1, 2]);
+    cluster.settle_over_time();
+    assert!(cluster.active("app/web").is_empty());
+    assert!(cluster.service("app/web").unplaced.as_ref().unwrap().reason.contains("app/migrate has run in a version"));
+    for (number, tasks) in [(1, 2), (2, 0)] {
+        let mut cluster = cluster.clone();
+        cluster.deploy(version(number));
+        cluster.settle();
+        assert_eq!(cluster.active("app/web").len(), tasks, "{number}");
+    }
+}
+
+#[test]
+fn a_service_that_has_run_beside_a_newer_job_starts_again() {
+    let (mut cluster, backup) = backed_up();
+    let mut spec = version(1);
+    spec.services.extend(version(0).services.into_iter().filter(|(name, _)| name.as_str() == "web"));
+    migrate(&mut cluster, spec, Phase::Complete);
+    let lost = restore(&mut cluster, &backup);
+    report(&mut cluster, &lost, &[1, 2]);
+    (0..2).for_each(|_| end_newest(&mut cluster, "app/web", Phase::Failed));
+    cluster.must(Command::Restart { services: [key("app/web")].into(), before: None });
+    cluster.settle_over_time();
+    assert_eq!(cluster.active("app/web").len(), 2);
 }

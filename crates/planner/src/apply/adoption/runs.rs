@@ -96,7 +96,23 @@ pub(super) fn settle(state: &mut State, running: &[TaskId], is_forced: bool, is_
             make_current(state, *id);
         }
     }
+    settle_rollbacks(state, if is_forced { &[] } else { running });
     !slots.is_empty()
+}
+
+/// A rollback after the backup has skipped jobs whose runs the backup has. Only the `adopted` tasks of other services show it.
+pub(super) fn settle_rollbacks(state: &mut State, adopted: &[TaskId]) {
+    let stacks: BTreeSet<&StackName> =
+        adopted.iter().filter_map(|id| Some(&state.tasks.get(id)?.service.stack)).collect();
+    let resumed = state.reconciliation.as_ref().map_or(u64::MAX, |found| found.resumed);
+    let due = stacks.into_iter().flat_map(|stack| state.services_of(stack)).filter(|(key, job)| {
+        runs_once(state, key)
+            && job.task_spec.round < resumed
+            && state.tasks_of(key).all(|task| task.spec_version != job.version && !task.newer)
+    });
+    let tasks = due.flat_map(|(key, _)| state.tasks_of(key));
+    let slots: BTreeSet<_> = tasks.map(|task| (task.service.clone(), task.slot)).collect();
+    slots.iter().for_each(|(key, slot)| settle_slot(state, key, *slot, false));
 }
 
 fn is_deployed(state: &State, task: &Task) -> bool {
