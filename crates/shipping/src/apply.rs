@@ -1,15 +1,16 @@
 //! Applies a merge to a volume that running containers may be using.
 //!
 //! New content is made durable under temporary names before the first rename. After a crash each file is either old or
-//! new, and the next merge completes the rest.
+//! new, and the next merge completes the rest. Only files that are [in use](crate::in_use) are overwritten in place.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File, Metadata, Permissions};
 use std::io;
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _, fchown, lchown, symlink};
 use std::path::PathBuf;
 
 use nix::fcntl::OFlag;
-use stack_model::shipping::{Entry, SINGLE_FILE};
+use stack_model::shipping::Entry;
 
 use crate::beneath::{self, at};
 use crate::merge::{Merge, is_database_marker};
@@ -28,8 +29,8 @@ pub(crate) struct Update<'a> {
     pub source: &'a File,
     pub scan: &'a Scan,
     pub merge: &'a Merge,
-    /// Whether a running container has the volume mounted.
-    pub in_use: bool,
+    /// The entries that must keep their inodes.
+    pub held: &'a BTreeSet<String>,
 }
 
 /// A name in an open directory.
@@ -117,7 +118,7 @@ impl Update<'_> {
             return Ok(nix::unistd::syncfs(self.root)?);
         }
         let parents = self.merge.write.keys().chain(&self.merge.remove).map(|path| split(path).0);
-        let parents: std::collections::BTreeSet<&str> = parents.collect();
+        let parents: BTreeSet<&str> = parents.collect();
         for path in parents.into_iter().filter(|path| !self.merge.remove.contains(*path)) {
             beneath::open(self.root, path, OFlag::O_DIRECTORY)?.sync_all()?;
         }
@@ -157,9 +158,7 @@ impl Update<'_> {
                 symlink(target, &link.path).and_then(|()| lchown(&link.path, uid, gid)).map(|()| true)
             }
             Entry::File { mode, size, .. } => {
-                // A bind-mounted file stays tied to its inode, so a rename would lose the container's writes.
-                // Executables are renamed anyway, because they must not change while running.
-                let in_place = self.in_use && path == SINGLE_FILE && mode & 0o111 == 0 && place.metadata()?.is_some();
+                let in_place = self.held.contains(path) && place.metadata()?.is_some();
                 let mut file = if in_place {
                     self.check_unchanged(path, &place)?;
                     beneath::open_file(self.root, path, true)?

@@ -7,6 +7,7 @@
 mod apply;
 mod beneath;
 mod image;
+mod in_use;
 mod merge;
 mod scan;
 mod source;

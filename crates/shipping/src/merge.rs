@@ -25,8 +25,8 @@ pub(crate) fn sqlite_database(path: &str) -> Option<&str> {
     SQLITE_SUFFIXES.iter().find_map(|suffix| path.strip_suffix(suffix))
 }
 
-/// Selects shipped files that are treated as container data, and are therefore kept even if the client no longer has
-/// them.
+/// Selects shipped files that are treated as container data, and are therefore kept even if the client has changed or
+/// removed them.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Keep<'a> {
     /// Files that a container wrote before a client shipped the same content.
@@ -53,7 +53,7 @@ pub(crate) struct Merge {
 
 /// Whether two entries have the same content. Owners and modes are ignored, because entrypoints set them on every
 /// start.
-fn same_content(one: Option<&Entry>, other: Option<&Entry>) -> bool {
+pub(crate) fn same_content(one: Option<&Entry>, other: Option<&Entry>) -> bool {
     match (one, other) {
         (None, None) | (Some(Entry::Directory { .. }), Some(Entry::Directory { .. })) => true,
         (Some(Entry::File { digest: one, .. }), Some(Entry::File { digest: other, .. })) => one == other,
@@ -90,12 +90,12 @@ pub(crate) fn merge(base: &Listing, desired: &Listing, found: &Listing, keep: Ke
     let is_kept = |path: &str| {
         let is_file = found.contains_key(path) && !is_directory(found.get(path));
         let goes = desired.get(path).is_none_or(|entry| is_directory(Some(entry)));
-        is_file && goes && (keep.all && !is_placeholder(path) || keep.adopted.contains(path))
+        is_file && (goes && keep.all && !is_placeholder(path) || keep.adopted.contains(path))
     };
     let written: BTreeSet<&str> = data(base, found).collect();
     let kept: BTreeSet<&str> = base.keys().map(String::as_str).filter(|path| is_kept(path)).collect();
     let with_data: BTreeSet<&str> = written.iter().chain(&kept).copied().flat_map(ancestors).collect();
-    let open_databases: BTreeSet<&str> = written.iter().copied().filter_map(sqlite_database).collect();
+    let open_databases: BTreeSet<&str> = written.union(&kept).copied().filter_map(sqlite_database).collect();
     if with_data.contains("") && found.contains_key(SINGLE_FILE) != desired.contains_key(SINGLE_FILE) {
         merge.conflict("", ConflictKind::Type);
         return merge;
@@ -128,7 +128,7 @@ pub(crate) fn merge(base: &Listing, desired: &Listing, found: &Listing, keep: Ke
         } else if kept.contains(path.as_str()) {
             new.map(|_| (path.as_str(), ConflictKind::Modified))
         } else if open_databases.contains(sqlite_database(path).unwrap_or(path))
-            || sqlite_database(path).is_some_and(|database| written.contains(database))
+            || sqlite_database(path).is_some_and(|database| written.contains(database) || kept.contains(database))
         {
             Some((path.as_str(), ConflictKind::Database))
         } else if let Some(database) = ancestors(path).filter(|above| databases.contains(above)).last() {
@@ -164,6 +164,7 @@ impl Merge {
 
     fn replace(&mut self, path: &str, old: Option<&Entry>, desired: &Listing, found: &Listing) {
         let (new, present) = (desired.get(path), found.get(path));
+        self.adopted.remove(path);
         if present.is_some() && (new.is_none() || is_directory(present) || is_directory(new)) {
             self.remove.insert(path.to_owned());
         }

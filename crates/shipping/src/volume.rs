@@ -10,11 +10,11 @@ use serde::{Deserialize, Serialize};
 use stack_model::Digest;
 use stack_model::shipping::{Conflict, Entry, Listing, SINGLE_FILE};
 
-use crate::ancestors;
 use crate::apply::{DirEntryRef, Update, make_directory};
 use crate::image::Unpacked;
-use crate::merge::{Keep, is_written, merge};
+use crate::merge::{Keep, is_written, merge, same_content};
 use crate::scan::{DigestCache, Scan, Scanner, Stamp};
+use crate::{ancestors, in_use};
 
 /// The shipping state of a volume. It is stored next to the data, and included in volume backups and moves.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -28,6 +28,8 @@ struct Record {
     pending: Listing,
     /// Files that a container wrote before a client shipped the same content.
     adopted: BTreeSet<String>,
+    /// The entries that the last update did not apply, because of conflicts.
+    refused: Listing,
     has_conflicts: bool,
     /// Whether a container has ever written to the volume. Never reset: from the first write on, the volume is treated
     /// as holding data.
@@ -107,6 +109,17 @@ impl VolumeFiles {
         Ok(root)
     }
 
+    /// An operator resolves a conflict by copying the shipped file in. That is no data, and later versions replace it.
+    fn note_resolved(&mut self, root: &File) -> io::Result<()> {
+        let refused = self.record.refused.clone();
+        let found = if refused.is_empty() { Listing::new() } else { self.scan(root, &refused)?.found };
+        for (path, entry) in refused.into_iter().filter(|(path, entry)| same_content(found.get(path), Some(entry))) {
+            self.record.adopted.remove(&path);
+            self.record.base.insert(path, entry);
+        }
+        Ok(())
+    }
+
     /// Whether this version was the last one applied. With `completely`, it must also have had no conflicts.
     pub fn has_version(&mut self, version: &Digest, completely: bool) -> io::Result<bool> {
         self.load()?;
@@ -144,13 +157,14 @@ impl VolumeFiles {
     /// The conflicts that an update would cause. Read-only.
     pub fn conflicts(&mut self, desired: &Listing, is_for_data: bool) -> io::Result<Vec<Conflict>> {
         let root = self.open()?;
+        self.note_resolved(&root)?;
         let found = self.scan(&root, desired)?.found;
         Ok(merge(&self.record.base, desired, &found, Keep { adopted: &self.record.adopted, all: is_for_data })
             .conflicts)
     }
 
-    /// Applies a version of the files. `owner` is the user and group for a new volume. `in_use` means that a running
-    /// container has the volume mounted. With `is_for_data` (see
+    /// Applies a version of the files. `owner` is the user and group for a new volume. `mounted` has the [`Mountpoint`]s
+    /// of running containers, or is `None` if none has the volume. With `is_for_data` (see
     /// [`stack_model::shipping::RelativeMount::is_for_data`]), no file is removed.
     ///
     /// # Errors
@@ -160,36 +174,47 @@ impl VolumeFiles {
         version: &Digest,
         files: &Unpacked,
         owner: (u32, u32),
-        in_use: bool,
+        mounted: Option<&BTreeSet<String>>,
         is_for_data: bool,
     ) -> io::Result<Vec<Conflict>> {
         let root = self.open()?;
+        self.note_resolved(&root)?;
         let scan = self.scan(&root, &files.listing)?;
         let has_data = is_written(&self.record.base, &scan.found);
         if let Some(Entry::Directory { mode }) = files.listing.get("")
             && self.record.base.is_empty()
             && !has_data
-            && !in_use
+            && mounted.is_none()
         {
             fchown(&root, Some(owner.0), Some(owner.1))?;
             root.set_permissions(Permissions::from_mode(*mode))?;
         }
-        let merge = merge(
+        let mut merge = merge(
             &self.record.base,
             &files.listing,
             &scan.found,
             Keep { adopted: &self.record.adopted, all: is_for_data },
         );
+        let held = mounted.map(|mounted| in_use::held(&root, &merge, mounted)).transpose()?.unwrap_or_default();
+        for path in held.iter().filter(|path| !merge.write.contains_key(*path)) {
+            merge.remove.remove(path);
+            // While it is empty, it does not count as data.
+            let chain = std::iter::once(path.as_str()).chain(ancestors(path));
+            self.record.mountpoints.extend(chain.filter(|part| !files.listing.contains_key(*part)).map(str::to_owned));
+        }
         self.record.adopted.extend(merge.adopted.iter().cloned());
         self.record.written |= has_data;
         self.record.version = None;
         self.record.pending = merge.base.clone();
         self.record.pending.extend(merge.write.clone());
         self.save()?;
-        Update { root: &root, source: &files.files, scan: &scan, merge: &merge, in_use }.apply()?;
+        Update { root: &root, source: &files.files, scan: &scan, merge: &merge, held: &held }.apply()?;
         self.record.version = Some(version.clone());
         self.record.pending.clear();
         self.record.has_conflicts = !merge.conflicts.is_empty();
+        let refused = merge.conflicts.iter().filter_map(|conflict| files.listing.get_key_value(&conflict.path));
+        let refused = refused.filter(|(_, entry)| matches!(entry, Entry::File { .. }));
+        self.record.refused = refused.map(|(path, entry)| (path.clone(), entry.clone())).collect();
         self.record.base = merge.base;
         self.record.adopted = merge.adopted;
         self.save()?;

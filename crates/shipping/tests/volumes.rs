@@ -2,8 +2,9 @@
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, Permissions};
+use std::io::Write as _;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, symlink};
 use std::path::{Path, PathBuf};
 
@@ -17,6 +18,7 @@ struct Mount {
     data: PathBuf,
     volume: VolumeFiles,
     is_for_data: bool,
+    mounted: Option<BTreeSet<String>>,
 }
 
 impl Mount {
@@ -27,7 +29,7 @@ impl Mount {
         fs::create_dir(&client).unwrap();
         fs::create_dir(&data).unwrap();
         let volume = VolumeFiles::new(data.clone(), scratch.path().join("record"));
-        Self { scratch, client, data, volume, is_for_data: false }
+        Self { scratch, client, data, volume, is_for_data: false, mounted: None }
     }
 
     fn try_deploy(&mut self, damage: impl Fn(&Path)) -> std::io::Result<Vec<(String, ConflictKind)>> {
@@ -40,8 +42,13 @@ impl Mount {
         let planned = self.volume.conflicts(&source.listing, self.is_for_data)?;
         let own = self.data.metadata().unwrap();
         let files = Unpacked::open(unpacked.path())?;
-        let conflicts =
-            self.volume.update(&source.digest(), &files, (own.uid(), own.gid()), false, self.is_for_data)?;
+        let conflicts = self.volume.update(
+            &source.digest(),
+            &files,
+            (own.uid(), own.gid()),
+            self.mounted.as_ref(),
+            self.is_for_data,
+        )?;
         assert_eq!(conflicts, planned, "the plan names exactly the conflicts of the update");
         Ok(conflicts.into_iter().map(|conflict| (conflict.path, conflict.kind)).collect())
     }
@@ -182,6 +189,56 @@ fn another_checkout_removes_neither_copied_back_nor_migrated_data() {
 }
 
 #[test]
+fn a_rollback_keeps_copied_back_data_until_the_conflict_is_resolved() {
+    let mut mount = Mount::new();
+    let ship = |mount: &mut Mount, text| {
+        write(&mount.client, "db", text);
+        (mount.deploy().len(), mount.read("db").unwrap())
+    };
+    ship(&mut mount, "seed");
+    for is_removed in [false, true] {
+        write(&mount.data, "db", "some rows");
+        assert_eq!(ship(&mut mount, "some rows"), (0, "some rows".into()));
+        assert_eq!(ship(&mut mount, "seed"), (1, "some rows".into()));
+        if is_removed {
+            remove(&mount.data.join("db"));
+        } else {
+            write(&mount.data, "db", "seed");
+        }
+        for text in ["second", "third"] {
+            assert_eq!(ship(&mut mount, text), (0, text.into()));
+        }
+    }
+}
+
+#[test]
+fn entries_that_are_mounted_or_open_for_writing_keep_their_inodes() {
+    let (mut mount, names) = (Mount::new(), ["appended", "mounted", "read", "script"]);
+    for name in names.iter().chain(&["dropped", "media/up/.gitkeep"]) {
+        write(&mount.client, name, if *name == "script" { "#!/bin/sh" } else { "1" });
+    }
+    mount.deploy();
+    mount.mounted = Some(["mounted", "script", "media/up"].map(str::to_owned).into());
+    let inodes = |mount: &Mount| names.map(|name| mount.data.join(name).metadata().unwrap().ino());
+    let before = inodes(&mount);
+    let logs =
+        ["appended", "dropped"].map(|name| fs::File::options().append(true).open(mount.data.join(name)).unwrap());
+    let _reader = fs::File::open(mount.data.join("read")).unwrap();
+
+    names.iter().for_each(|name| write(&mount.client, name, "2"));
+    remove(&mount.client.join("media"));
+    assert_eq!(mount.deploy(), []);
+    let kept: Vec<bool> = before.into_iter().zip(inodes(&mount)).map(|(old, new)| old == new).collect();
+    assert_eq!(kept, [true, true, false, false]);
+    assert!(mount.data.join("media/up").is_dir() && !mount.volume.is_written().unwrap());
+
+    remove(&mount.client.join("dropped"));
+    mount.deploy();
+    logs.iter().for_each(|mut log| log.write_all(b" row").unwrap());
+    assert_eq!(["appended", "dropped", "mounted"].map(|name| mount.read(name).unwrap()), ["2 row", "1 row", "2"]);
+}
+
+#[test]
 fn a_mount_changes_between_file_and_directory_only_without_data() {
     let mut mount = Mount::new();
     write(&mount.client, "a", "1");
@@ -268,22 +325,27 @@ fn files(root: &Path) -> BTreeMap<String, String> {
 proptest! {
     #[test]
     fn no_deploy_loses_data_or_skips_a_change_silently(
-        steps in prop::collection::vec((0..7_u8, "(a|a-b|b)(/[ab]){0,2}"), 1..30),
+        steps in prop::collection::vec((0..8_u8, "(a|a-b|b)(/[ab]){0,2}"), 1..30),
         container_writes: bool,
     ) {
         let mut mount = Mount::new();
-        let mut shipped = BTreeMap::new();
+        let (mut shipped, mut written) = (BTreeMap::new(), BTreeMap::new());
         for (number, (action, path)) in steps.iter().enumerate() {
             match action {
                 0 | 1 => write(&mount.client, path, &format!("ship {number:02}")),
                 2 => remove(&mount.client.join(path)),
-                3 if container_writes => write(&mount.data, path, &format!("data {number:02}")),
+                3 if container_writes => {
+                    written.insert(path.clone(), format!("data {number:02}"));
+                    write(&mount.data, path, &written[path]);
+                }
                 4 if container_writes => remove(&mount.data.join(path)),
+                5 => files(&mount.data).iter().for_each(|(path, text)| write(&mount.client, path, text)),
                 _ => {
                     let before = files(&mount.data);
                     let conflicts = mount.deploy();
                     let after = files(&mount.data);
-                    for (path, text) in before.iter().filter(|(_, text)| text.starts_with("data")) {
+                    written.retain(|path, text| before.get(path) == Some(text));
+                    for (path, text) in &written {
                         prop_assert_eq!(after.get(path), Some(text));
                         prop_assert!(mount.volume.is_written().unwrap());
                     }

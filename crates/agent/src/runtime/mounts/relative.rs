@@ -76,6 +76,14 @@ fn newest_users(containers: &[Container]) -> BTreeMap<String, (u64, Backing)> {
     running.into_iter().flat_map(of).collect()
 }
 
+/// The paths in a volume that are sources or targets of the mounts of running containers. `None` if none has the volume.
+fn mounted_paths(containers: &[Container], volume: &str) -> Option<BTreeSet<String>> {
+    let backings = containers.iter().filter(|one| is_running(one)).flat_map(|one| layout::read(&one.config));
+    let mut users = backings.filter(|backing| backing.volume == volume).peekable();
+    users.peek()?;
+    Some(users.flat_map(|backing| backing.mountpoints).map(|mountpoint| mountpoint.path).collect())
+}
+
 impl RelativeVolumes {
     /// Create only one instance per engine, since the instance owns the volume locks.
     #[must_use]
@@ -226,8 +234,8 @@ impl RelativeVolumes {
             }
             if let Some((version, (unpacked, _lease))) = outdated {
                 this.engine.volumes().begin_use(&volume).map_err(other)?;
-                let in_use = newest_users(&this.engine.list()).contains_key(&volume);
-                let conflicts = files.update(&version, &unpacked, owner, in_use, mount.is_for_data())?.len();
+                let mounted = mounted_paths(&this.engine.list(), &volume);
+                let conflicts = files.update(&version, &unpacked, owner, mounted.as_ref(), mount.is_for_data())?.len();
                 tracing::info!(volume, conflicts, "updated the files of a relative mount");
             }
             // The shim copies the image's files only into an empty volume.
