@@ -49,6 +49,10 @@ pub async fn respond(shared: &Shared, request: &Parts) -> Result<Response<Conten
     if table.is_drained {
         return Err(Rejection(StatusCode::SERVICE_UNAVAILABLE, "this host is drained"));
     }
+    // As on a new host of a restored cluster, while the previous ones still serve.
+    if table.routes().next().is_some() && !table.routes().any(|route| route.options.is_open) {
+        return Err(Rejection(StatusCode::SERVICE_UNAVAILABLE, "all routes of this host are closed"));
+    }
     let has_daemon = now() < health.daemon_seen_at.load(Relaxed) + DAEMON_TIMEOUT_MS;
     if !has_daemon || health.is_leaderless.load(Relaxed) {
         let mut last = health.last_probe.lock().await;

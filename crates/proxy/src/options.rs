@@ -38,7 +38,7 @@ pub const TOO_MANY: Rejection =
 #[derive(Default)]
 pub struct Options {
     /// False for a closed route, and for one with an invalid option.
-    is_open: bool,
+    pub is_open: bool,
     pub transport: Transport,
     pub older: OlderTasks,
     pub request_headers: HeaderEdits,

@@ -9,7 +9,10 @@ use std::time::Duration;
 
 use http::uri::PathAndQuery;
 use http::{Request, StatusCode, header};
+use rustls::ContentType;
 use stack_proxy::protocol::{self, HEALTH_PATH};
+use stack_tls::Verifier;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout, timeout_at};
 
@@ -30,18 +33,34 @@ enum Outcome {
 
 /// Those of these upstreams whose backends all speak another protocol than a route.
 pub async fn mismatches(table: &Table, upstreams: &BTreeSet<String>) -> BTreeSet<String> {
-    let routes = table.routes().filter(|route| !route.is_tcp() && upstreams.contains(&route.config.upstream));
+    let routes = table.routes().filter(|route| !route.is_tcp() || route.config.options.passthrough);
+    let routes = routes.filter(|route| upstreams.contains(&route.config.upstream));
     let mut seen = BTreeSet::new();
-    let distinct = routes.filter(|route| seen.insert((&route.config.upstream, route.options.transport.id())));
+    let distinct = routes.filter(|route| seen.insert((&route.config.upstream, protocol_id(route))));
     let probes = distinct
         .map(Arc::clone)
         .map(|route| async move { has_only_mismatches(&route).await.then(|| route.config.upstream.clone()) });
     probes.collect::<JoinSet<_>>().join_all().await.into_iter().flatten().collect()
 }
 
+fn protocol_id(route: &Route) -> u64 {
+    let options = &route.config.options;
+    route.options.transport.id() ^ u64::from(options.passthrough) ^ (u64::from(options.proxy_protocol) << 1)
+}
+
+/// Whether a task answers a `ClientHello` with anything but TLS. An alert is TLS, too: the probe has no server name or certificate.
+async fn lacks_tls(route: &Route, address: SocketAddr) -> Option<bool> {
+    let mut stream = transport::connect(address).await.ok()?;
+    let mut hello = crate::tcp::proxy_header(route, &stream).ok()?;
+    let config = Arc::new(Verifier::insecure().client().ok()?.with_no_client_auth());
+    rustls::ClientConnection::new(config, address.ip().into()).ok()?.write_tls(&mut hello).ok()?;
+    stream.write_all(&hello).await.ok()?;
+    Some(stream.read_u8().await.is_ok_and(|first| matches!(ContentType::from(first), ContentType::Unknown(_))))
+}
+
 /// A backend that does not react, as on a host that has just died, is no evidence that the route works.
 async fn has_only_mismatches(route: &Route) -> bool {
-    let (backends, id) = (route.upstream.members(), route.options.transport.id());
+    let (backends, id) = (route.upstream.members(), protocol_id(route));
     if backends.iter().any(|backend| route.options.older.route_of(backend).is_some()) {
         return false;
     }
@@ -64,6 +83,9 @@ async fn has_only_mismatches(route: &Route) -> bool {
 
 /// `None` if the task does not react.
 async fn is_mismatch(route: &Route, address: SocketAddr, is_known: bool) -> Option<bool> {
+    if route.config.options.passthrough {
+        return Some(!is_known && timeout(ATTEMPT_TIMEOUT, lacks_tls(route, address)).await.ok()??);
+    }
     let own = &route.config.options.transport;
     if is_known {
         let transport = &route.options.transport;

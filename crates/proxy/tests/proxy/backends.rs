@@ -147,3 +147,14 @@ async fn the_health_url_fails_on_a_drained_host_and_on_a_stale_one_that_cannot_s
     }
     wait("the missing daemon to be noticed", async || health(&proxy, "").await == "503").await;
 }
+
+#[tokio::test]
+async fn the_health_url_fails_once_all_routes_are_closed() {
+    let mut proxy = Proxy::start(&[echo("web").await.0]).await;
+    for (count, expected) in [(1, "200"), (usize::MAX, "503")] {
+        let routes = proxy.routes.hosts.values_mut().flat_map(|host| host.routes.values_mut());
+        routes.take(count).for_each(|route| route.options.is_closed = true);
+        proxy.update().await;
+        assert_eq!(status(&proxy.raw(&format!("GET {HEALTH_PATH} HTTP/1.0\r\n\r\n")).await), expected);
+    }
+}

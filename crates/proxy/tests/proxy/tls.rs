@@ -53,6 +53,23 @@ async fn a_task_of_another_protocol_is_reported_and_a_right_one_is_asked_once() 
 }
 
 #[tokio::test]
+async fn passthrough_to_a_port_without_tls_is_reported() {
+    let task = Proxy::start(&[echo("web").await.0]).await;
+    let mut proxy = Proxy::start(&[]).await;
+    for (address, expected) in [(task.process.http, true), (task.process.https, false)] {
+        let upstream = proxy.upstream(address);
+        let mut tcp = Route { upstream: upstream.clone(), ..route() };
+        tcp.options.passthrough = true;
+        proxy.routes.hosts = [(ANY_HOST.to_owned(), Host { tcp: Some(tcp), ..Host::default() })].into();
+        proxy.update().await;
+        crate::harness::wait("the probe to agree", async || {
+            proxy.process.protocol_mismatches([upstream.clone()].into()).await.unwrap().contains(&upstream) == expected
+        })
+        .await;
+    }
+}
+
+#[tokio::test]
 async fn a_silent_task_does_not_hide_the_mismatch_of_the_others() {
     let task = Proxy::start(&[echo("web").await.0]).await;
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
