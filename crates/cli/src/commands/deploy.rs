@@ -325,10 +325,11 @@ pub async fn remove(session: &Session, stack: &str, detach: bool, timeout: Durat
     let client = session.client()?;
     // Older controllers cannot list volumes.
     let volumes: Vec<VolumeView> = client.invoke(routes::VOLUMES, &[], timeouts.quick()).await.unwrap_or_default();
-    let mut unconfirmed = Unconfirmed::of(&client, stack).await;
+    let (mut unconfirmed, routes) = tokio::join!(Unconfirmed::of(&client, stack), RouteReport::begin(&client, stack));
     if let Err(error) = client.invoke::<Written>(routes::REMOVE_STACK, &[stack], timeouts.quick()).await {
         return Err(suggest_stack(&client, error.into(), stack).await);
     }
+    routes.warn_after_removal(&client).await;
     let is_of_it = |volume: &&VolumeView| volume.services.iter().any(|service| service.stack.as_str() == stack);
     let has_data = |volume: &&VolumeView| volume.anonymous.is_none() || !volume.only_on.is_empty();
     let kept: Vec<String> =

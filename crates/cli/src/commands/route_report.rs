@@ -57,12 +57,21 @@ impl RouteReport {
 
     /// The wildcard may belong to another stack.
     async fn warn_of_shadowed(&self, client: &Client, routes: &[RouteView]) {
-        let hosts = new_hosts_without_root(&self.routes, routes);
-        if !hosts.is_empty()
+        let [old, new] =
+            [&self.routes[..], routes].map(|views| BTreeSet::from_iter(views.iter().map(|view| &view.route.host)));
+        if old != new
             && let Ok(all) = fetch(client, None).await
         {
-            hosts.iter().filter_map(|host| shadowed(host, &all.routes)).for_each(|warning| output::warning(&warning));
+            let hosts = new_hosts_without_root(&self.routes, routes);
+            let shadowed = hosts.iter().filter_map(|host| shadowed(host, &all.routes));
+            shadowed
+                .chain(lost_between_stacks(&self.routes, routes, &all.routes))
+                .for_each(|warning| output::warning(&warning));
         }
+    }
+
+    pub async fn warn_after_removal(&self, client: &Client) {
+        self.warn_of_shadowed(client, &[]).await;
     }
 
     /// [`Self::finish`] for a command that has no stack file to tell whether there are routes.
@@ -156,6 +165,15 @@ fn lost_rules(before: &[RouteView], after: &[RouteView]) -> impl Iterator<Item =
     lost.into_iter()
 }
 
+/// Pure. The further rules that a stack's names lose by coming from or going to the wildcard of another one.
+fn lost_between_stacks(before: &[RouteView], after: &[RouteView], all: &[RouteView]) -> Vec<String> {
+    let own = before.iter().chain(after).next().map(|view| &view.service.stack);
+    let wildcards = all.iter().filter(|view| Some(&view.service.stack) != own && view.route.host.starts_with('*'));
+    let [old, new] = [before, after].map(|views| Vec::from_iter(views.iter().chain(wildcards.clone()).cloned()));
+    let known: BTreeSet<String> = lost_rules(before, after).collect();
+    lost_rules(&old, &new).filter(|warning| !known.contains(warning)).collect()
+}
+
 /// Pure. Lost routes, and hosts that visitors cannot use.
 fn warnings(before: &[RouteView], after: &[RouteView], now: Timestamp) -> BTreeSet<String> {
     let lost = before.iter().filter_map(|old| match successor(old, after) {
@@ -227,6 +245,16 @@ mod tests {
             );
             assert_eq!(lost_rules(&all, &all).next(), None);
         }
+    }
+
+    #[test]
+    fn a_login_that_is_lost_to_or_from_the_wildcard_of_another_stack_is_named() {
+        let foreign = |users| [RouteView { service: "other/web".parse().unwrap(), ..view("*.a.test", "/", users) }];
+        let (own, staff) = (|users| [view("x.a.test", "/", users)], Some("staff"));
+        let warning = ["https://x.a.test/ no longer has `basic_auth`"];
+        assert_eq!(lost_between_stacks(&[], &own(None), &foreign(staff)), warning);
+        assert_eq!(lost_between_stacks(&own(staff), &[], &foreign(None)), warning);
+        assert!(lost_between_stacks(&own(staff), &own(None), &foreign(staff)).is_empty());
     }
 
     #[test]

@@ -108,9 +108,26 @@ pub(super) fn check_stack(state: &State, spec: &StackSpec, sent: &Contents, now:
                 missing(&format!("a route to `{key}` for its `forward_auth`")).with_hint("deploy that stack first")
             );
         }
+        check_new_authenticator(state, &spec.name, route)?;
         check_secrets((state, now), route, |key| content_of(state, spec, sent, key))?;
     }
     keep_authenticators(state, &spec.name, Some(spec))
+}
+
+/// Pure. A release does not wait for the services of another stack, and would close a site and succeed.
+fn check_new_authenticator(state: &State, stack: &StackName, route: &IngressRoute) -> Result<(), Failure> {
+    let of = |route| state.ingress.authenticator(stack, route).map(|(key, _)| key);
+    let Some(key) = of(route).filter(|key| key.stack != *stack) else { return Ok(()) };
+    let mut tasks = state.tasks_of(key).filter(|task| task.is_active() && state.is_up(task.node));
+    let is_ready_or_starting = tasks.any(|task| task.status.ready || !task.status.has_had_failure());
+    if is_ready_or_starting
+        || state.ingress.routes().any(|(_, _, old)| old.has_same_address(route) && of(old) == Some(key))
+    {
+        return Ok(());
+    }
+    let message = format!("{} would be closed: `{key}` has no ready task for its `forward_auth`", route.url());
+    Err(Failure::new(ErrorCode::Conflict, message)
+        .with_hint(format!("start it first; `stack ps {key}` shows its tasks")))
 }
 
 /// Pure. Rejects a new version of a stack, or its removal, if another stack would lose its authentication service.

@@ -35,6 +35,9 @@ secrets: {{users: {{file: users}}}}",
     let file = shop("1", "{}", &routes, "");
     assert!(deploy(&cluster, &file).1.contains("deploy that stack first"));
     deploy_ok(&cluster, &sso);
+    cluster.stack_ok(&["stop", "sso"]);
+    assert!(deploy(&cluster, &file).1.contains("`sso/login` has no ready task"));
+    deploy_ok(&cluster, &sso);
     deploy_ok(&cluster, &file);
     trust_internal_ca(&cluster);
     let jar = cluster.file("cookies", "");
@@ -124,14 +127,19 @@ fn a_failed_merge_is_rolled_back_only_as_a_whole() {
     cluster.down();
 }
 
+/// A deploy fails if the port of a passthrough route answers in plain HTTP.
+fn with_silent_port(version: &str, routes: &[&str]) -> String {
+    shop(version, "{}", routes, "").replace("exec httpd", "nc -ll -p 8443 -e true & exec httpd")
+}
+
 #[test]
 fn passthrough_beside_plain_http_is_switched_only_with_unchanged_tasks() {
     let cluster = cluster(1, 1, &[]);
     let terminated = ["{host: shop.test, port: 8080, tls: internal}"];
-    let passed = ["{host: shop.test, port: 8080, tls: passthrough}", "{host: shop.test, port: 8080, tls: none}"];
+    let passed = ["{host: shop.test, port: 8443, tls: passthrough}", "{host: shop.test, port: 8080, tls: none}"];
     for (old, new) in [(&terminated[..], &passed[..]), (&passed, &terminated)] {
-        deploy_ok(&cluster, &shop("1", "{}", old, ""));
-        assert!(deploy(&cluster, &shop("2", "{}", new, "")).1.contains("cannot change between HTTP and TCP"));
+        deploy_ok(&cluster, &with_silent_port("1", old));
+        assert!(deploy(&cluster, &with_silent_port("2", new)).1.contains("cannot change between HTTP and TCP"));
     }
     cluster.down();
 }
@@ -141,7 +149,7 @@ fn passthrough_beside_a_redirect_to_https_is_no_loop() {
     let cluster = cluster(1, 1, &[]);
     let file = |scheme: &str| {
         let redirect = format!("{{host: shop.test, redirect: '{scheme}://shop.test', tls: none}}");
-        shop("1", "{}", &["{host: shop.test, port: 8080, tls: passthrough}", &redirect], "")
+        with_silent_port("1", &["{host: shop.test, port: 8443, tls: passthrough}", &redirect])
     };
     assert!(deploy(&cluster, &file("http")).1.contains("causes a redirect loop"));
     deploy_ok(&cluster, &file("https"));
