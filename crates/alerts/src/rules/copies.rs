@@ -188,8 +188,8 @@ fn stranded(state: &State, Stranded { name, nodes, service }: &Stranded<'_>) -> 
             format!("; `{stop} && stack volume restore {present} FILE{node} && {start}` then puts it in the place of the present data")
         });
         let hint = format!(
-            "`stack volume backup {name} FILE --node {first}` saves that data{}; `stack volume rm {name} --node {first}` discards it. \
-             Compare the sizes first: `stack volume inspect {name}`",
+            "`stack volume backup {name} FILE --node {first}` saves that data{}; `stack volume rm {name} --node {first}` discards it, \
+             and ends this warning, which a restore does not. Compare the sizes first: `stack volume inspect {name}`",
             back.unwrap_or_default()
         );
         (format!("the data of volume {name}{place}"), hint)

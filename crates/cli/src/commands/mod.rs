@@ -68,6 +68,7 @@ mod upload;
 pub mod version;
 pub mod volume;
 mod volume_data;
+mod volume_jobs;
 mod volume_standby;
 mod volume_tasks;
 mod wait;

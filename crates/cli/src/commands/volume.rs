@@ -8,6 +8,7 @@ use stack_api::volumes::{
 use stack_api::{Client, routes};
 
 use crate::arguments::VolumeCommand;
+use crate::commands::volume_jobs::VolumeJobs;
 use crate::commands::volume_tasks::TaskTimeouts;
 use crate::commands::{volume_data, volume_standby};
 use crate::failure::{ExitCode, Failure};
@@ -76,10 +77,11 @@ pub async fn run(session: &Session, command: VolumeCommand) -> Result<ExitCode, 
         VolumeCommand::Promote { name, node } => return volume_standby::promote(&session.client()?, &name, node).await,
         VolumeCommand::Rm { name, node } => {
             let client = session.client()?;
+            let jobs = VolumeJobs::of(&client, &name).await;
             for removed in remove(&client, &name, node).await? {
                 output::data(&format!("{}: removed {name}{}", removed.node, freed(removed.freed_bytes)));
             }
-            report_remaining_copies(&client, &name).await;
+            report_remaining_copies(&client, &name, &jobs).await;
         }
         VolumeCommand::Prune { yes } => return prune(&session.client()?, yes).await,
         VolumeCommand::Forget { name, node: Some(node) } => {
@@ -94,7 +96,9 @@ pub async fn run(session: &Session, command: VolumeCommand) -> Result<ExitCode, 
 async fn forget(client: &Client, name: &str) -> Result<(), Failure> {
     let find = |volumes: Vec<VolumeView>| volumes.into_iter().find(|volume| volume.name == name);
     let before = find(client.invoke(routes::VOLUMES, &[], QUICK).await?);
+    let jobs = VolumeJobs::of(client, name).await;
     let _: Written = client.invoke(routes::FORGET_VOLUME, &[name], QUICK).await?;
+    jobs.warn();
     if name.starts_with('/') {
         output::progress(&format!("forgot a host of {name}; its files stay there"));
         return Ok(());
@@ -145,10 +149,12 @@ async fn remove(client: &Client, name: &str, node: Option<String>) -> Result<Vec
 }
 
 /// The removal of a restored copy does not undo the restore.
-async fn report_remaining_copies(client: &Client, name: &str) {
+async fn report_remaining_copies(client: &Client, name: &str, jobs: &VolumeJobs) {
     let volumes: Vec<VolumeView> = client.invoke(routes::VOLUMES, &[], QUICK).await.unwrap_or_default();
     if let Some(volume) = volumes.iter().find(|volume| volume.name == name && !volume.nodes.is_empty()) {
         output::progress(&format!("{name} continues with its data on {}", volume.nodes.join(" and ")));
+    } else {
+        jobs.warn();
     }
     let left =
         volumes.iter().filter(|volume| volume.name == name && volume.nodes.is_empty() && !volume.services.is_empty());

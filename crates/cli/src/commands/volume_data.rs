@@ -15,6 +15,7 @@ use tokio_util::io::ReaderStream;
 
 use crate::commands::transfers::Transfers;
 use crate::commands::upload::{Archive, UploadError, upload};
+use crate::commands::volume_jobs::VolumeJobs;
 use crate::commands::volume_tasks::{Snapshot, TaskTimeouts};
 use crate::failure::{ExitCode, Failure, chain};
 use crate::output;
@@ -154,6 +155,7 @@ pub(super) async fn restore_archive(
         }
     })?;
     print_restored(name, &restored);
+    VolumeJobs::of(client, name).await.warn();
     super::volume_tasks::warn_of_unreached(client, name).await?;
     before.restarted = restored.restarted;
     if restored.apart.is_empty() {

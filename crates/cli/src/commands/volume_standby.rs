@@ -6,6 +6,7 @@ use stack_api::{Client, routes};
 use stack_model::Timestamp;
 
 use crate::commands::volume_data::POLL_INTERVAL;
+use crate::commands::volume_jobs::VolumeJobs;
 use crate::commands::volume_tasks::{Snapshot, TaskTimeouts};
 use crate::failure::{ExitCode, Failure};
 use crate::output;
@@ -88,7 +89,13 @@ pub async fn promote(client: &Client, name: &str, node: Option<String>) -> Resul
         };
         output::progress(&format!("{keeps} as {} until `stack volume prune`", aside.join(" and ")));
     }
+    VolumeJobs::of(client, name).await.warn();
     before.wait_for_tasks(client, &promoted.node, TaskTimeouts::DEFAULT).await?;
+    // Anonymous volumes have no standby copy, and stay behind.
+    let users = copies.iter().filter(|volume| volume.name == name).flat_map(|volume| &volume.services);
+    for stack in users.map(|key| key.stack.as_str()).collect::<std::collections::BTreeSet<_>>() {
+        super::status::warn_about_data(client, Some(stack)).await;
+    }
     Ok(ExitCode::Done)
 }
 
