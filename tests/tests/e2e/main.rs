@@ -51,6 +51,7 @@ mod stack_files;
 mod standalone;
 mod standby;
 mod storage;
+mod storage_detached;
 mod storage_handovers;
 mod storage_offline;
 mod storage_replicas;

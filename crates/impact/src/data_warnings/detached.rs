@@ -42,12 +42,7 @@ pub(super) fn warnings(
         Some(stack) => [
             anonymous(state, &stack.spec, spec),
             no_longer_reported(state, spec),
-            host_paths(state, &stack.spec, &after),
-            changed_host_paths(state, &stack.spec, spec),
-            hidden::named(state, (&stack.spec, &before), (spec, &after)),
-            hidden::unnamed(state, &stack.spec, spec),
-            left_by_global(state, &stack.spec, spec, &after),
-            no_longer_global(state, &stack.spec, spec, &after),
+            of_services(state, (&stack.spec, &before), &with_former_names(&stack.spec, spec)),
         ]
         .concat(),
         None => anonymous_of_other_stacks(state, spec, origin, sees),
@@ -124,6 +119,55 @@ pub(super) fn warnings(
         ));
     }
     warnings
+}
+
+/// Compares each service with its previous version.
+fn of_services(state: &State, (old, before): (&StackSpec, &[Mounted<'_>]), spec: &StackSpec) -> Vec<String> {
+    let after = mounted(spec);
+    [
+        host_paths(state, old, &after),
+        changed_host_paths(state, old, spec),
+        hidden::named(state, (old, before), (spec, &after)),
+        hidden::unnamed(state, old, spec),
+        left_by_global(state, old, spec, &after),
+        no_longer_global(state, old, spec, &after),
+    ]
+    .concat()
+}
+
+/// Gives each removed service's name to the added one that resembles it most, so that a rename hides no change of its mounts.
+fn with_former_names(old: &StackSpec, spec: &StackSpec) -> StackSpec {
+    let only_in = |(name, service): &(&ServiceName, &ServiceSpec), other: &StackSpec| {
+        !other.services.contains_key(*name) && service.pre_start_of().is_none()
+    };
+    let mut pairs = Vec::new();
+    for (former, removed) in old.services.iter().filter(|one| only_in(one, spec)) {
+        for (name, added) in spec.services.iter().filter(|one| only_in(one, old)) {
+            let (one, other) = (&removed.container, &added.container);
+            let common = |is_same: fn(&Mount, &Mount) -> bool| {
+                one.mounts.iter().filter(|mount| other.mounts.iter().any(|new| is_same(mount, new))).count()
+            };
+            let similarity = [
+                usize::from(one.mounts == other.mounts),
+                common(|old, new| old == new),
+                common(|old, new| old.source == new.source || old.target == new.target),
+                usize::from(one.image.reference == other.image.reference) + usize::from(one.command == other.command),
+            ];
+            // In doubt, the one that has data to lose.
+            let writes = one.mounts.iter().any(|mount| !mount.read_only);
+            pairs.extend((similarity != [0; 4]).then_some(((similarity, writes), former, name)));
+        }
+    }
+    pairs.sort();
+    let mut spec = spec.clone();
+    for (_, former, name) in pairs.into_iter().rev() {
+        if !spec.services.contains_key(former)
+            && let Some(service) = spec.services.remove(name)
+        {
+            spec.services.insert(former.clone(), service);
+        }
+    }
+    spec
 }
 
 /// A single file becomes a config once no service can write to it, also for a service that has not changed.
@@ -243,7 +287,12 @@ fn changed_host_paths(state: &State, old: &StackSpec, spec: &StackSpec) -> Vec<S
     let warnings = mounts.filter_map(|(name, old)| {
         let MountSource::Bind { path: from, .. } = &old.source else { return None };
         let mounts = &spec.services.get(name)?.container.mounts;
-        let is_around = |mount: &Mount| matches!(&mount.source, MountSource::Bind { path, .. } if Path::new(from).starts_with(path));
+        // A writer must find the files at the same place.
+        let is_around = |mount: &Mount| {
+            let MountSource::Bind { path, .. } = &mount.source else { return false };
+            let inner = Path::new(from).strip_prefix(path);
+            inner.is_ok_and(|inner| old.read_only || Path::new(&mount.target).join(inner) == Path::new(&old.target))
+        };
         let (change, remedy) = match mounts.iter().find(|new| new.target == old.target).map(|new| &new.source) {
             Some(MountSource::Bind { path, .. }) if Path::new(from) != Path::new(path) => {
                 (format!("gets {path}"), ". To carry them over, stop the service and copy them")

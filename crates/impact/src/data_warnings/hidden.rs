@@ -24,13 +24,24 @@ pub(super) fn named(
         let (former, mounts) =
             (&old_spec.services.get(service)?.container.mounts, &spec.services.get(service)?.container.mounts);
         let kept = own().filter(|new| new.name == old.name).min_by_key(|new| new.target != old.target);
+        // The first write to a relative mount may be unreported, or come when the task ends.
+        let may_have_data = has_data(old) || (old.writes && old.source.is_some());
         let other = own().find(|new| new.target == old.target && new.name != old.name);
         if let Some(new) = other.filter(|new| kept.is_none() || has_data(new)) {
             let text =
                 format!("`{service}` gets volume {} at {}. Its data stays in volume {name}", new.name, old.target);
-            return (has_data(old) && after.iter().any(|one| one.name == old.name)).then_some(text);
+            return (may_have_data && after.iter().any(|one| one.name == old.name)).then_some(text);
         }
-        let kept = kept?;
+        let Some(kept) = kept else {
+            // Other services keep the volume.
+            let is_left = old.writes && !old.volume.start_empty && after.iter().any(|one| one.name == old.name);
+            return (is_left && may_have_data).then(|| {
+                format!(
+                    "`{service}` no longer mounts volume {name} at {}. What it wrote there stays in that volume",
+                    old.target
+                )
+            });
+        };
         let covers = |new: &&Mount| {
             let is_inner = new.target.strip_prefix(old.target).is_some_and(|rest| rest.starts_with('/'));
             let is_new = former.iter().all(|one| one.target != new.target);
@@ -54,7 +65,7 @@ pub(super) fn named(
                 old.target
             )
         };
-        has_data(old).then_some(text)
+        may_have_data.then_some(text)
     };
     before.iter().filter_map(warning).collect()
 }

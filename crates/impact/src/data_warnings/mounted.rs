@@ -137,6 +137,24 @@ impl<'a> Data<'a> {
         }
         let users: BTreeSet<_> =
             mounted(spec).iter().filter(|one| one.name == new.name).map(|one| one.service).collect();
+        let target = [new.name.clone(), format!("{}.1", new.name)];
+        let has_data = target.iter().any(|name| !copies::irreplaceable(self.state, name).is_empty());
+        let mut deployed = target.iter().flat_map(|name| copies::deployed_users(self.state, name));
+        // The volume that a failed release has added is no other service's.
+        if has_data
+            && deployed.any(|(key, service, _)| {
+                key.stack != spec.name
+                    || (key.service != *new.service
+                        && service.rollout.stable().is_none()
+                        && !service.spec.mode.is_job())
+            })
+        {
+            return format!(
+                "Volume {} has data of other services, which a restore would replace. To add this to it, unpack the archive of `stack \
+                 volume backup {old} FILE` with tar, and use `stack cp`",
+                new.name
+            );
+        }
         let is_partner =
             |name: &&ServiceName| spec.services.get(*name).is_some_and(|found| found.container.sidecar.is_none());
         let services = match users.iter().all(is_partner) {
@@ -151,9 +169,10 @@ impl<'a> Data<'a> {
         let node = node.map(|node| format!(" --node {}", node_name(self.state, node))).unwrap_or_default();
         let replica = if new.volume.per_replica { ".1" } else { "" };
         let others = if new.is_per_replica() { ", and likewise for the other replicas" } else { "" };
+        let loss = if has_data { ". That replaces its present data" } else { "" };
         format!(
             "To carry the data over after the deploy: `stack stop {services} && stack volume backup {old} - | stack volume restore \
-             {}{replica} -{node} && stack start {services}`{others}",
+             {}{replica} -{node} && stack start {services}`{others}{loss}",
             new.name
         )
     }
