@@ -45,6 +45,11 @@ pub enum PackError {
         /// The path in the archive.
         path: PathBuf,
     },
+    #[error("the path `{}…` has {} bytes or more, and could not be restored: shorten it", start.display(), libc::PATH_MAX)]
+    Long {
+        /// The first bytes of the path in the archive.
+        start: PathBuf,
+    },
     #[error("could not write the archive")]
     Write(#[from] io::Error),
 }
@@ -54,6 +59,17 @@ impl PackError {
         let path = shown(path);
         move |errno| Self::Io { action, path, source: errno.into() }
     }
+}
+
+/// # Errors
+/// Fails if a path of an archive is too long to be unpacked.
+pub fn check_length(path: &[u8]) -> Result<(), PackError> {
+    const SHOWN_BYTES: usize = 200;
+    let path = path.strip_prefix(b"./").unwrap_or(path);
+    if path.strip_suffix(b"/").unwrap_or(path).len() < libc::PATH_MAX as usize {
+        return Ok(());
+    }
+    Err(PackError::Long { start: shown(path.get(..SHOWN_BYTES).unwrap_or(path)) })
 }
 
 fn shown(path: &[u8]) -> PathBuf {
@@ -215,6 +231,9 @@ impl<W: Write> Packer<W> {
         }
         for name in names(directory).map_err(PackError::io("list", prefix))? {
             let path = joined(prefix, name.to_bytes());
+            if self.volume.is_some() {
+                check_length(&path)?;
+            }
             let flags = OFlag::O_PATH | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
             match openat(directory, name.as_c_str(), flags, Mode::empty()) {
                 Ok(found) => self.node(found.as_fd(), &path, true, depth + 1)?,

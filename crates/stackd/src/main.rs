@@ -47,7 +47,13 @@ fn main() -> ExitCode {
     memory::share_arenas();
     start_log(configuration.log_format);
     // Use few threads, because the work is mostly I/O and every thread costs memory on every host.
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
+    // Volumes are scanned recursively up to a limit on depth, and unoptimised frames are several times as large.
+    let stack_bytes = if cfg!(debug_assertions) { 16 << 20 } else { 2 << 20 };
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(2)
+        .thread_stack_size(stack_bytes)
+        .enable_all()
+        .build();
     let runtime = match runtime {
         Ok(runtime) => runtime,
         Err(error) => return fail(&error),

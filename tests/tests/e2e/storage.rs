@@ -522,3 +522,21 @@ fn a_restore_waits_for_a_reader_of_its_volume() {
     assert_eq!(shell(&cluster, "shop/db", "cat /data/rows"), "saved");
     cluster.down();
 }
+
+#[test]
+fn the_deepest_tree_is_moved_and_restored_and_a_deeper_one_gives_an_error() {
+    let cluster = cluster(3, 1, &[]);
+    let (archive, deepest) = (cluster.file("rows.tar", ""), format!("/data{}", "/d".repeat(256)));
+    deploy(&cluster, &[("db", "volumes: ['rows:/data']")]);
+    shell(&cluster, "shop/db", &format!("mkdir -p {deepest}; touch {deepest}/row"));
+    let host = host_of(&cluster, "shop/db");
+    must(&cluster, &["volume", "move", "shop_rows", "--to", other_worker(&host)]);
+    must(&cluster, &["volume", "backup", "shop_rows", &archive]);
+    must(&cluster, &["volume", "restore", "copy", &archive, "--node", &host]);
+    shell(&cluster, "shop/db", &format!("ls {deepest}/row && mkdir -p {deepest}/d/d/d"));
+    for command in [&["volume", "backup", "shop_rows", &archive][..], &["volume", "move", "shop_rows", "--to", &host]] {
+        let output = cluster.stack(command);
+        assert!(!output.status.success() && text(&output).contains("nested"), "{}", text(&output));
+    }
+    cluster.down();
+}

@@ -147,7 +147,8 @@ fn unpack(archive: impl Read + Send, root: &Path) -> Result<(Unpacked, Option<St
 pub(crate) fn verify(archive: impl Read + Send) -> Result<(u64, bool), VolumeDataError> {
     let (entries, _, seal) = read_whole(archive, |reader| {
         let mut entries = 0;
-        while reader.next_entry().map_err(VolumeDataError::Archive)?.is_some() {
+        while let Some(entry) = reader.next_entry().map_err(VolumeDataError::Archive)? {
+            stack_images::pack::check_length(&entry.path)?;
             entries += 1;
         }
         Ok((entries, entries))

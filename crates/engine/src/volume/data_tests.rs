@@ -211,3 +211,24 @@ fn backups_are_compatible_with_gnu_tar() {
         assert_eq!(fs::metadata(&copy).unwrap().mode() & 0o7777, 0o2750);
     }
 }
+
+#[test]
+fn the_longest_path_that_is_backed_up_is_restored() {
+    let place = tempfile::tempdir().unwrap();
+    let volumes = volumes(place.path());
+    let data = filled(&volumes, "rows");
+    let parent = format!("{}/", "d".repeat(199)).repeat(20);
+    let create = |length: usize| {
+        let path = parent.clone() + &"e".repeat(length - parent.len());
+        assert!(Command::new("mkdir").current_dir(&data).args(["-p", &path]).status().unwrap().success());
+    };
+    create(4095);
+    let longest = archive(&volumes, "rows");
+    verify(longest.as_slice()).unwrap();
+    restore(&volumes, "rows", &longest).unwrap();
+
+    create(4096);
+    assert!(matches!(write_archive(&data, "id", Vec::new(), Reading::Still), Err(PackError::Long { .. })));
+    let foreign = Command::new("tar").current_dir(&data).args(["-cf", "-", &parent[..200]]).output().unwrap().stdout;
+    assert!(matches!(verify(foreign.as_slice()), Err(VolumeDataError::Pack(PackError::Long { .. }))));
+}

@@ -81,12 +81,14 @@ pub(super) fn warnings(
         let remedy = match candidates.min_by_key(|new| new.service != old.service) {
             Some(new) => data.carry_over(spec, volume, new),
             None => {
-                let mut inner = after.iter().filter(|new| new.service == old.service);
-                let subpath = inner.find_map(|new| new.target.strip_prefix(old.target)?.strip_prefix('/'));
+                let inner = after.iter().filter(|new| new.service == old.service);
+                let subpaths = inner.filter_map(|new| new.target.strip_prefix(old.target)?.strip_prefix('/'));
+                let subpath =
+                    subpaths.map(|path| format!("`subpath: {path}`")).reduce(|all, one| format!("{all} or {one}"));
                 let name = if old.volume.per_replica { &old.name } else { volume };
                 let reuse = format!("To use it again, mount a volume with `name: {name}`");
                 match (subpath, old.source) {
-                    (Some(subpath), _) => format!("{reuse}, and `subpath: {subpath}` for that directory"),
+                    (Some(subpath), _) => format!("{reuse}, and {subpath} for that directory"),
                     // A volume cannot take the place of a single file.
                     (None, Some(source)) => format!("To use it again, mount `{source}` as before"),
                     (None, None) => reuse,
