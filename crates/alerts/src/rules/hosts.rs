@@ -100,7 +100,9 @@ fn down(state: &State, node: &Node) -> Finding {
         copies::of_host(state, node.id).filter(|(_, is_needed)| *is_needed).map(|(volume, _)| volume).collect();
     let global =
         (!global.is_empty()).then(|| format!("it has its own data of global services in {}", global.join(", ")));
-    down.details([silent]).details(replaced).details(unverified).details(inherited).details(global)
+    let only: Vec<&str> = copies::only_on(state, node.id).collect();
+    let only = (!only.is_empty()).then(|| format!("it has data of {}", only.join(", ")));
+    down.details([silent]).details(replaced).details(unverified).details(inherited).details(global).details(only)
 }
 
 fn missing_controller(state: &State, node: &Node, risk: Option<&String>) -> Finding {
