@@ -29,6 +29,7 @@ pub mod location;
 pub mod losses;
 mod mounts;
 pub mod moves;
+pub(crate) mod newer_copies;
 pub mod protection;
 pub mod reconciliation;
 mod record;

@@ -27,10 +27,9 @@ pub(super) fn reconcile(state: &mut State, host: HostState) -> bool {
     let is_ahead = host.assignment.generation > found.backup;
     let known_copies = state.inventories.get(&node).cloned().unwrap_or_default();
     if let Some(inventory) = &host.report.inventory {
-        for name in inventory::reconcile(state, node, inventory) {
-            let elsewhere = volumes::tasks(state, &name).filter(|task| task.node != node);
-            elsewhere.map(|task| task.id).collect::<Vec<_>>().into_iter().for_each(|task| lose(state, task));
-        }
+        volumes::newer_copies::reconcile(state, &host.assignment, inventory)
+            .into_iter()
+            .for_each(|task| lose(state, task));
     }
     let were_active: Vec<TaskId> = state.tasks_on(node).filter(|task| task.is_active()).map(|task| task.id).collect();
     follow_known_tasks(state, &host);

@@ -15,7 +15,7 @@ use stack_model::{NodeId, Report, ServiceKey, Slot, Task, TaskId};
 
 use crate::state::{Service, State};
 use crate::volumes::claims::Chosen;
-use crate::volumes::{self, SUPERSEDED, Volume, tracking};
+use crate::volumes::{self, Volume, tracking};
 
 /// A volume as its node has reported it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -215,7 +215,7 @@ pub(crate) fn take_report(state: &mut State, report: &Report) -> Vec<String> {
     unused.chain(&inventory.removed).filter(is_recorded).cloned().collect()
 }
 
-fn store(state: &mut State, node: NodeId, inventory: &Inventory) {
+pub(super) fn store(state: &mut State, node: NodeId, inventory: &Inventory) {
     let before = state.inventories.get(&node).cloned().unwrap_or_default();
     let mut copies = OrdMap::new();
     for (name, identity) in &inventory.volumes {
@@ -281,41 +281,6 @@ fn claim_anonymous(state: &mut State, node: NodeId) {
             claim.expected.insert(name.clone(), identity);
         }
     }
-}
-
-/// Handles a node's first inventory after a restore. Points records at newer copies, and returns the names of the
-/// volumes whose record changed.
-pub(crate) fn reconcile(state: &mut State, node: NodeId, inventory: &Inventory) -> Vec<String> {
-    store(state, node, inventory);
-    let is_newest = |(name, copy): &(&String, &ReportedCopy)| {
-        let Some(home) = state.volumes.get(*name) else { return false };
-        // Replicas that share a volume have different data on each node.
-        let is_elsewhere = home.last() != node && home.nodes().len() == 1;
-        // The record of a service that is not in the backup has no identity, so its copy shows what to beat.
-        let reported = reported(state, name, home.last());
-        let reported = reported.filter(|other| !other.outdated);
-        let present = home.expected(home.last()).generation.max(reported.map_or(0, |other| other.identity.generation));
-        is_elsewhere && !copy.outdated && copy.identity.generation > present
-    };
-    let copies = state.inventories.get(&node).into_iter().flatten();
-    let newest: Vec<String> = copies.filter(is_newest).map(|(name, _)| name.clone()).collect();
-    for name in &newest {
-        let previous = state.volumes.get(name).map(Volume::last).filter(|previous| is_reporting(state, *previous));
-        // Tasks may have written to it since the restore, which no promotion has discarded. It is stranded instead.
-        let may_have_diverged = |previous: NodeId| {
-            state.controllers_support(PROTOCOL_0_4)
-                && !state.is_pending(previous)
-                && reported(state, name, previous).is_some()
-        };
-        let previous = previous.filter(|previous| !may_have_diverged(*previous));
-        settle(state, name, node);
-        // A promotion left superseded data on this node.
-        let until = expected(state, name, node).generation.saturating_sub(1);
-        if let (Some(volume), Some(previous)) = (state.volumes.get_mut(name), previous) {
-            volume.mark(previous, until, SUPERSEDED);
-        }
-    }
-    newest
 }
 
 /// The volume claim for a new task, with the copies that the leader has chosen.

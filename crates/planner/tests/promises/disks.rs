@@ -4,11 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use stack_model::inventory::{Inventory, VolumeIdentity};
 use stack_model::spec::MountSource;
-use stack_model::{NodeId, Phase, Report, Task, TaskStatus};
-use stack_planner::Command;
+use stack_model::{DesiredState, HostState, NodeId, Phase, Report, Task, TaskStatus};
+use stack_planner::apply::recovery::recover_without_controllers;
 use stack_planner::plan::volume_steps::{VolumeStep, steps};
 use stack_planner::volumes::moves::{Transfer, VolumeChange};
-use stack_testkit::cluster::Cluster;
+use stack_planner::{Command, State, assignment};
+use stack_testkit::cluster::{Cluster, node};
 
 #[derive(Debug, Clone)]
 pub struct Copy {
@@ -83,23 +84,42 @@ impl Hosts {
         }
     }
 
+    fn inventory(&self, node: NodeId) -> Inventory {
+        let own = || self.copies.iter().filter(move |((host, _), _)| *host == node);
+        Inventory {
+            volumes: own().map(|((_, name), copy)| (name.clone(), copy.identity.clone())).collect(),
+            empty: own().filter(|(_, copy)| copy.rows.is_empty()).map(|((_, name), _)| name.clone()).collect(),
+            ..Inventory::default()
+        }
+    }
+
+    /// The controllers return to a backup, and the hosts report in this order.
+    pub fn restore(&mut self, backup: &State, order: [u64; 3]) {
+        let lost = std::mem::replace(&mut self.cluster.state, backup.clone());
+        recover_without_controllers(&mut self.cluster.state, self.cluster.now, None);
+        for node in order.map(node) {
+            let mut assignment = assignment(&lost, node);
+            assignment.tasks.retain(|_, task| task.desired == DesiredState::Running);
+            let status = |task: &Task| TaskStatus { container: Some(task.id.to_string()), ..task.status.clone() };
+            let tasks = lost.tasks_on(node).map(|task| (task.id, status(task))).collect();
+            let report =
+                Report { node, generation: assignment.generation, tasks, inventory: Some(self.inventory(node)) };
+            let host = Box::new(HostState { assignment, services: BTreeMap::new(), report });
+            self.cluster.must(Command::Reconcile { host });
+        }
+    }
+
     /// The inventories, and the containers that wait for the confirmation of their claims.
     fn report(&mut self) -> bool {
         let (state, running) = (&self.cluster.state, self.running());
         let report = |node: NodeId| {
-            let own = || self.copies.iter().filter(move |((host, _), _)| *host == node);
-            let inventory = Inventory {
-                volumes: own().map(|((_, name), copy)| (name.clone(), copy.identity.clone())).collect(),
-                empty: own().filter(|(_, copy)| copy.rows.is_empty()).map(|((_, name), _)| name.clone()).collect(),
-                ..Inventory::default()
-            };
             let waits = |task: &&Task| task.node == node && task.claim.as_ref().is_some_and(|claim| !claim.confirmed);
             let created = |task: &Task| {
                 let container = Some(task.id.to_string());
                 (task.id, TaskStatus { phase: Phase::Preparing, container, ..task.status.clone() })
             };
             let tasks = running.iter().filter(waits).map(created).collect();
-            Report { node, generation: state.generations[&node], tasks, inventory: Some(inventory) }
+            Report { node, generation: state.generations[&node], tasks, inventory: Some(self.inventory(node)) }
         };
         let reports = state.nodes.keys().copied().filter(|node| state.is_up(*node)).map(report).collect();
         self.cluster.must(Command::Report { reports }).changed
@@ -121,6 +141,14 @@ impl Hosts {
                 self.copies
                     .retain(|place, copy| *place != (node, name.clone()) || copy.identity.generation > generation);
                 VolumeChange::Clean { node, generation }
+            }
+            VolumeStep::SetAside { node, generation } => {
+                let is_old = |place: &(NodeId, String), copy: &mut Copy| {
+                    *place == (node, name.clone()) && copy.identity.generation <= generation
+                };
+                let old = self.copies.extract_if(.., is_old).next();
+                self.copies.extend(old.map(|(_, copy)| ((node, format!("{name}.superseded")), copy)));
+                VolumeChange::SetAside { node, generation }
             }
             other => panic!("{name}: {other:?}"),
         };

@@ -285,6 +285,46 @@ fn a_service_keeps_running_on_its_way_to_global_and_back() {
     }
 }
 
+/// Backs the cluster up between two sequences of steps, restores it, and deploys the last file.
+fn check_restore(users: &[User], before: &[Step], after: &[Step]) -> Option<String> {
+    let mut operator = Operator { hosts: Hosts::new(3), files: Vec::new() };
+    operator.deploy(File { users: users.to_vec(), renames: [0; 3], revision: 0 });
+    before.iter().for_each(|step| operator.take(*step));
+    let backup = operator.hosts.clone();
+    after.iter().for_each(|step| operator.take(*step));
+    [[1, 2, 3], [3, 2, 1]].into_iter().find_map(|order| {
+        let mut hosts = operator.hosts.clone();
+        hosts.restore(&backup.cluster.state, order);
+        hosts.cluster.deploy(operator.files.last().unwrap().spec());
+        hosts.settle();
+        let places = [&backup, &operator.hosts, &hosts].map(placement);
+        Some(format!(
+            "{users:?} {before:?} {after:?} {order:?} {places:?}: {}",
+            violation(&operator.hosts, &hosts, false)?
+        ))
+    })
+}
+
+#[test]
+fn a_cluster_restore_follows_each_of_several_copies() {
+    use Step::{Drain, Move, Remount, Rename, Reshape, Update};
+    let single: &[User] = &[(Single, false, &["x"])];
+    let starts: [(&[User], &[Step]); 5] = [
+        (single, &[]),
+        (single, &[Reshape(0, Spread), Reshape(0, Single)]),
+        (&[(Spread, false, &["x"])], &[]),
+        (&[(Pinned(1), false, &["x"]), (Pinned(2), false, &["x"])], &[Reshape(0, Single)]),
+        (&[(Pinned(1), false, &["x"]), (Pinned(2), false, &["y"])], &[]),
+    ];
+    let steps = [Move(0, 3), Drain(1), Rename(7), Update, Reshape(0, Single), Remount(1, &["x"])];
+    let mut found = Vec::new();
+    for (users, before) in starts {
+        let pairs = steps.iter().flat_map(|first| steps.map(|second| [*first, second]));
+        found.extend(pairs.filter_map(|after| check_restore(users, before, &after)));
+    }
+    assert!(found.is_empty(), "{}", found.join("\n"));
+}
+
 proptest! {
     #[test]
     fn no_change_stops_a_service_or_hides_its_rows(users in users(), steps in steps()) {
