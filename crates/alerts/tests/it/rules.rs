@@ -193,7 +193,8 @@ fn other_teams_see_that_a_host_is_down_but_not_what_it_had() {
     watched.heal(300);
     let [problem] = watched.problems().try_into().unwrap();
     let public = rules::public_part(&problem).unwrap();
-    assert_eq!((problem.details.len(), &public.details[..]), (2, &problem.details[..1]), "{problem:?}");
+    assert_eq!(problem.details[2], "it has data of shop_data");
+    assert_eq!((problem.details.len(), &public.details[..]), (3, &problem.details[..1]), "{problem:?}");
     assert_eq!(public.summary, problem.summary);
 }
 
