@@ -103,6 +103,9 @@ pub fn place(
         if keepers.is_empty() || !keepers.iter().all(|node| has(node) && is_up(node)) {
             keepers.extend(stored.holders.iter().filter(|node| state.nodes.contains_key(*node)));
         }
+        // Reports lag. A host that is fetching its copy and one that is removing it would otherwise swap places for ever.
+        let is_fetching = |node: &&NodeId| is_up(node) && !has(node) && !stalled.contains(&(digest.clone(), **node));
+        keepers.extend(stored.keepers.iter().filter(is_fetching));
         // Keep pending hosts: it is not yet known whether they can replicate their copies.
         keepers.extend(stored.holders.iter().filter(|node| state.is_pending(**node)));
         if !keepers.is_empty() && !keepers.iter().eq(stored.keepers.iter()) {

@@ -81,6 +81,26 @@ fn holders(cluster: &Cluster, manifest: &str) -> BTreeSet<NodeId> {
 }
 
 #[test]
+fn the_keepers_settle_although_reports_are_late() {
+    for order in [[1, 2, 3], [1, 3, 2], [2, 1, 3], [2, 3, 1], [3, 1, 2], [3, 2, 1]] {
+        let mut cluster = Cluster::of_nodes(3);
+        cluster.must(put(APP, Some("1"), "first", order[0]));
+        choose(&mut cluster, 2);
+        cluster.must(put(APP, Some("1"), "first", order[1]));
+        let mut round = || {
+            let reports = order.map(node).map(|node| (node, copies_of(&cluster.state, node).into_keys().collect()));
+            let has_changed = choose(&mut cluster, 2);
+            for (node, present) in reports {
+                cluster.must(Command::ReportCopies { node, present });
+            }
+            has_changed
+        };
+        let changes: Vec<bool> = (0..12).map(|_| round()).collect();
+        assert!(!changes[8..].contains(&true) && holders(&cluster, "first").len() == 2, "{order:?}: {changes:?}");
+    }
+}
+
+#[test]
 fn an_image_is_kept_on_two_hosts_and_survives_the_loss_of_each() {
     let mut cluster = Cluster::of_nodes(4);
     cluster.must(put(APP, Some("1"), "first", 1));
