@@ -1,5 +1,6 @@
 //! Relative mounts pin their task from the first write on. Anonymous volumes keep it on its host during updates.
 
+use stack_impact::data_warnings;
 use stack_model::shipping::Shipment;
 use stack_model::{Availability, Phase, Readiness, StackSpec, Task};
 use stack_planner::volumes::copies;
@@ -139,4 +140,19 @@ fn the_copy_of_a_lost_replica_is_kept_if_only_another_one_has_reported_a_write()
     cluster.settle_over_time();
     assert_eq!(Vec::from_iter(copies::stranded(&cluster.state).flat_map(|found| found.nodes)), [first.node]);
     assert_eq!(Vec::from_iter(copies::only_on(&cluster.state, first.node)), ["shop_html"]);
+}
+
+#[test]
+fn an_update_before_the_first_write_is_warned_about() {
+    let (mut cluster, task, home) = deployed(site("1"));
+    let mut pinned =
+        stack("shop", [("web", service("web").only_where("node.hostname", &format!("node-{}", home % 3 + 1)))]);
+    ship(&mut pinned, "web", "html", "1");
+    for is_warned in [true, false] {
+        for (spec, text) in [(&site("2"), "both versions can"), (&pinned, "it stays down")] {
+            let warnings = data_warnings::of_stack(&cluster.state, (spec, &Default::default()), None, &|_| true);
+            assert_eq!(warnings.concat().contains(text), is_warned, "{warnings:?}");
+        }
+        cluster.say(task.id, |status| status.written_volumes = ["shop_html".to_owned()].into());
+    }
 }
