@@ -29,11 +29,12 @@ pub(crate) fn held(root: &File, merge: &Merge, mounted: &BTreeSet<String>) -> io
     Ok(held)
 }
 
-/// A program must not change while it runs. The mode does not tell, because on some clients all files are executable.
+/// A program must not change while it runs. The mode alone does not tell, because on some clients all files are executable.
 fn is_program(root: &File, path: &str) -> io::Result<bool> {
-    let mut magic = Vec::new();
-    beneath::open_file(root, path, false)?.take(4).read_to_end(&mut magic)?;
-    Ok(magic.starts_with(b"#!") || magic == b"\x7fELF")
+    let (file, mut magic) = (beneath::open_file(root, path, false)?, Vec::new());
+    (&file).take(4).read_to_end(&mut magic)?;
+    let is_jar = magic == b"PK\x03\x04" && file.metadata()?.mode() & 0o111 != 0;
+    Ok(is_jar || magic.starts_with(b"#!") || magic == b"\x7fELF")
 }
 
 /// `files` has paths by device and inode. Errors mean that a process or a descriptor has gone.

@@ -239,6 +239,21 @@ fn entries_that_are_mounted_or_open_for_writing_keep_their_inodes() {
 }
 
 #[test]
+fn a_mounted_executable_is_replaced_only_if_it_is_a_program() {
+    for (magic, is_program) in [("PK\x03\x04", true), ("\x7fELF", true), ("SQLite", false)] {
+        let mut mount = Mount::new();
+        mount.mounted = Some(["file".to_owned()].into());
+        let [old, new] = [1, 2].map(|version| {
+            write(&mount.client, "file", &format!("{magic}{version}"));
+            chmod(&mount.client.join("file"), 0o755);
+            mount.deploy();
+            mount.data.join("file").metadata().unwrap().ino()
+        });
+        assert_eq!(old != new, is_program, "{magic:?}");
+    }
+}
+
+#[test]
 fn a_mount_changes_between_file_and_directory_only_without_data() {
     let mut mount = Mount::new();
     write(&mount.client, "a", "1");
