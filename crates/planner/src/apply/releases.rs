@@ -6,6 +6,7 @@ use stack_model::node::PROTOCOL_0_4;
 use stack_model::release::{ReleaseKind, ReleaseOutcome, RolloutAction, StackLock, file_update_message};
 use stack_model::{
     Content, ContentId, Contents, DesiredState, FileKind, Phase, ServiceKey, ServiceName, StackName, StackSpec, Task,
+    TaskSpec,
 };
 
 use super::stacks::{Deploy, put_stack, services_of};
@@ -314,8 +315,9 @@ pub(super) fn update_file(
         let mut services = BTreeSet::new();
         for (key, service) in state.services.iter().filter(|(key, _)| key.stack == stack.spec.name) {
             // Tasks that are newer than a restored backup may have it already. Their deploy waits for this update.
-            let mut newer = state.tasks_of(key).filter(|task| task.newer).flat_map(|task| &task.spec.files);
-            let has_it = newer.any(|file| file.name == name && file.content == id)
+            let mounts_it = |spec: &TaskSpec| spec.files.iter().any(|file| file.name == name && file.content == id);
+            let has_it = state.tasks_of(key).any(|task| task.newer && mounts_it(&task.spec))
+                && state.tasks_of(key).all(|task| !task.is_active() || mounts_it(&task.spec))
                 && reconciliation::check_replaceable(state, key).is_err()
                 && state.controllers_support(PROTOCOL_0_4);
             if service.removing || has_it || !is_outdated(service) {
