@@ -3,6 +3,7 @@
 mod certificates;
 mod copies;
 mod data;
+mod gaps;
 mod hosts;
 mod releases;
 mod services;

@@ -2,7 +2,6 @@
 
 mod canaries;
 mod detached;
-mod first_writes;
 mod hidden;
 mod mounted;
 mod predecessors;
@@ -36,7 +35,6 @@ pub fn of_stack(
         schedules::competing(state, spec, sees),
         schedules::shorter_retention(deployed, spec),
         schedules::lost_standbys(deployed, spec),
-        first_writes::during_updates(state, spec),
         canaries::of_renames(deployed, spec),
     ]
     .concat()

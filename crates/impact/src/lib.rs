@@ -3,5 +3,6 @@
 pub mod data_warnings;
 pub mod events;
 pub mod origin;
+pub mod removal;
 pub mod restored;
 pub mod watchers;

@@ -1,4 +1,3 @@
 //! Pure. What is derived from states for nodes and clients, and never stored.
 
 pub mod assignment;
-pub mod removal;

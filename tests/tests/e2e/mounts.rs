@@ -259,3 +259,28 @@ fn the_volume_of_an_image_survives_restarts_and_updates() {
     });
     project.0.down();
 }
+
+#[test]
+fn a_first_write_at_shutdown_reaches_the_next_version() {
+    let project = Project(cluster(2, 1, &[]));
+    let script = "cp /d/rows /memory; trap 'cp /memory /d/rows; exit' TERM; touch /up; sleep 9999 & wait";
+    let deploy = |version: u8| {
+        let service = |name: &str, node: u8| {
+            format!(
+                "  {name}: {{<<: *base, command: [sh, -c, \"{script} # {version}\"], volumes: ['./{name}:/d'], \
+                 healthcheck: {{test: 'test -e /up', interval: 200ms, retries: 100}}, deploy: {{update_config: \
+                 {{order: start-first, monitor: 0s}}, placement: {{constraints: [node.hostname == node{node}]}}}}}}\n"
+            )
+        };
+        project.stack_file(&format!("services:\n{}{}", service("stays", 1), service("leaves", version)));
+        project.run("deploy")
+    };
+    let names = ["stays", "leaves"];
+    names.iter().for_each(|name| project.write(&format!("{name}/rows"), "1\n", 0o644));
+    assert!(deploy(1).contains("`:ro`"));
+    names.iter().for_each(|name| drop(project.sh(name, "echo 2 >>/memory")));
+    deploy(2);
+    assert_eq!(names.map(|name| project.sh(name, "cat /memory")), ["1\n2"; 2]);
+    assert_ne!(project.node("stays"), project.node("leaves"));
+    project.0.down();
+}

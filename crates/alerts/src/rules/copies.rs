@@ -9,10 +9,10 @@ use stack_planner::names::node_name;
 use stack_planner::volumes::copies::{self, FormerStandby, Stranded};
 use stack_planner::volumes::departures::{self, Detached};
 use stack_planner::volumes::losses::{self, Loss};
-use stack_planner::volumes::protection::{self, Gap};
 use stack_planner::volumes::{self, Volume, backups, groups, inventory, is_host_path, location, unverified};
 
 use super::Finding;
+use super::gaps::{Gap, gaps};
 use super::hosts::lost_key;
 
 pub(super) fn find(state: &State) -> Vec<Finding> {
@@ -22,7 +22,7 @@ pub(super) fn find(state: &State) -> Vec<Finding> {
     findings.extend(copies::possibly_moved(state).iter().map(|(key, name)| possibly_moved(state, key, name)));
     findings.extend(departures::detached(state).map(|found| detached(state, found)));
     findings.extend(losses::all(state).map(|loss| lost(state, loss)));
-    findings.extend(protection::gaps(state).into_iter().map(unprotected));
+    findings.extend(gaps(state).into_iter().map(unprotected));
     let unmounted = unverified::orphans(state).filter(|(_, name)| volumes::tasks(state, name).next().is_none());
     findings.extend(unmounted.map(|(node, name)| orphan(state, node, name)));
     let unpruned = backups::scheduled(state).filter(|found| found.keeps_all(state)).map(|found| &found.stack.spec.name);

@@ -10,10 +10,10 @@ use stack_api::routes::operations;
 use stack_api::session::LeavingRequest;
 use stack_api::views::{CheckedView, ImageView, NodeView, PullLine, RemovedNodeView};
 use stack_api::{ErrorCode, routes};
+use stack_impact::removal::Loss;
 use stack_model::node::PROTOCOL_0_2;
 use stack_model::{Node, NodeId, Readiness};
 use stack_planner::rollout::drain::{self, Stage, Unfinished};
-use stack_planner::views::removal::Loss;
 use stack_planner::{Applied, Command};
 
 use super::cluster_images::credentials;
@@ -123,7 +123,7 @@ async fn remove_node(context: &Context, id: NodeId, force: bool) -> Result<Remov
     let state = context.store.state();
     let node = find_node(&state, &id.to_string())?;
     keep_quorum(context, &state, node)?;
-    let loss = stack_planner::views::removal::loss(&state, id);
+    let loss = stack_impact::removal::loss(&state, id);
     if loss.is_unknown && !force {
         let message = format!(
             "`{}` has not reported since the restore, and may have data that is newer than the backup",
@@ -138,7 +138,7 @@ async fn remove_node(context: &Context, id: NodeId, force: bool) -> Result<Remov
     }
     let Loss { volumes, standbys, global_volumes, images: lost_images, .. } = loss;
     let lost_volumes = [volumes, global_volumes].concat();
-    let left_volumes = [standbys, stack_planner::views::removal::left_on(&state, id)].concat();
+    let left_volumes = [standbys, stack_impact::removal::left_on(&state, id)].concat();
     let unverified_volumes = stack_planner::volumes::copies::unverified_on(&state, id).map(str::to_owned).collect();
     let Applied { revision, changed, .. } = context.propose(Command::RemoveNode { id, force }).await?;
     Ok(RemovedNodeView { revision, changed, lost_volumes, unverified_volumes, left_volumes, lost_images })

@@ -44,7 +44,7 @@ pub fn canary(stack: &StackSpec, service: &ServiceSpec) -> Checked {
     let has_one_writer = written.any(|mount| match &mount.source {
         MountSource::Volume { name: Some(key), .. } => stack.volumes.get(key).is_some_and(|volume| {
             let is_exclusive = volume.per_replica || service.mode.slots() == Some(1);
-            // Shipped files have no writer until a container changes them.
+            // Stored stacks have canaries with writable shipped files. The planner does not start those.
             let is_shipped = service.container.relative_mounts.get(key).is_some_and(|mount| !mount.is_for_data());
             is_exclusive && !is_shipped && volume.driver_options.is_empty() && !volume.start_empty
         }),

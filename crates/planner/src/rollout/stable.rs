@@ -309,7 +309,7 @@ impl<'a, 'b> Lanes<'a, 'b> {
         }
         if old.iter().any(|task| task.is_active() && !rollout::can_overlap(self.state, self.key, self.service, task)) {
             let reason = "a canary cannot run beside the old task, because both would write to the same volume: deploy \
-                          without `x-stack-canary`";
+                          without `x-stack-canary`, or mount it with `:ro`";
             return needs.awaits_data.push((slot, reason.to_owned()));
         }
         match rollout::stand(self.state, self.service, slot, canaries, self.now, needs) {

@@ -324,7 +324,7 @@ pub(crate) enum Carriage {
     Failed(Timestamp, String),
 }
 
-/// Whether a drain has stopped the slot's task before the first write to a relative mount was known, as with a dump at shutdown.
+/// Whether the slot's task may have stopped for another node before its first write to a relative mount was known, as with a dump at shutdown.
 fn is_late(state: &State, (key, _): Member<'_>, slot: Slot, anchor: &Anchor<'_>) -> bool {
     let is_first_write = |task: &Task| {
         task.status.written_volumes.contains(anchor.name.as_ref())
@@ -333,9 +333,7 @@ fn is_late(state: &State, (key, _): Member<'_>, slot: Slot, anchor: &Anchor<'_>)
     let last =
         state.tasks_in(key, slot).filter(|task| task.status.container.is_some()).max_by_key(|task| task.revision);
     last.is_some_and(|task| {
-        !task.is_active()
-            && schedule::is_on_drained_node(state, task)
-            && partners::with_sidecars(state, task).any(is_first_write)
+        !task.is_active() && state.is_up(task.node) && partners::with_sidecars(state, task).any(is_first_write)
     })
 }
 

@@ -82,16 +82,10 @@ pub(crate) fn has_one_writer(state: &State, service: &Service) -> bool {
     })
 }
 
-/// Whether a service writes to files that only one host has, and that it would miss.
+/// Whether a service can write to files that only one host has, and that it would miss. The first write may be a dump at shutdown.
 fn writes_local_data(state: &State, service: &Service) -> bool {
     let has_data = |access: Access<'_>| match access.volume {
-        Some(volume) => {
-            let is_written = || {
-                !service.task_spec.with_sidecars().any(|spec| is_unwritten(state, spec, &access.name))
-                    || inventory::copies(state, &access.name).any(|(_, copy)| copy.identity.generation > 0)
-            };
-            !volume.start_empty && is_written()
-        }
+        Some(volume) => !volume.start_empty,
         None => {
             let kind = state.volumes.get(access.name.as_ref()).map(|volume| &volume.kind);
             kind != Some(&VolumeKind::HostPath { is_local: false })

@@ -1,12 +1,8 @@
 //! Pure. The volumes of a service with their standby and backup settings, which task specs do not have.
 
-use std::collections::BTreeSet;
-use std::path::Path;
+use stack_model::spec::VolumeSpec;
 
-use stack_model::ServiceKey;
-use stack_model::spec::{MountSource, VolumeSpec};
-
-use crate::state::{Service, Stack, State};
+use crate::state::{Service, Stack};
 
 /// A volume of a service.
 #[derive(Debug, Clone, Copy)]
@@ -31,35 +27,4 @@ pub(crate) fn declared<'a>(stack: &'a Stack, service: &'a Service) -> impl Itera
         };
         Some(Declared { mounted, settings: settings.find(is_same)? })
     })
-}
-
-/// An image's `VOLUME` within a volume with backups or a standby copy. What is written there is in no backup of that volume.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Gap<'a> {
-    pub service: &'a ServiceKey,
-    /// As the stack file names it.
-    pub volume: &'a str,
-    pub path: &'a str,
-}
-
-/// A path that the stack file mounts itself is excluded on purpose.
-#[must_use]
-pub fn gaps(state: &State) -> BTreeSet<Gap<'_>> {
-    let mut gaps = BTreeSet::new();
-    for (name, stack) in &state.stacks {
-        let is_protected = |volume: &VolumeSpec| volume.backup.is_some() || volume.standby.is_some();
-        if !stack.spec.volumes.values().any(is_protected) {
-            continue;
-        }
-        for task in state.services_of(name).flat_map(|(key, _)| state.tasks_of(key)).filter(|task| task.is_active()) {
-            gaps.extend(task.status.anonymous_volumes.iter().filter_map(|path| {
-                let around =
-                    task.spec.container.mounts.iter().filter(|mount| Path::new(path).starts_with(&mount.target));
-                let mount = around.max_by_key(|mount| mount.target.len()).filter(|mount| !mount.read_only)?;
-                let MountSource::Volume { name: Some(volume), .. } = &mount.source else { return None };
-                is_protected(stack.spec.volumes.get(volume)?).then_some(Gap { service: &task.service, volume, path })
-            }));
-        }
-    }
-    gaps
 }

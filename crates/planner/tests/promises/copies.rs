@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use stack_impact::removal;
 use stack_model::inventory::{AnonymousMount, AnonymousVolume, Inventory, VolumeIdentity};
 use stack_model::spec::{FailureAction, UpdateOrder, VolumeSpec};
 use stack_model::{Availability, HostState, Phase, Readiness, Report, Slot, StackSpec};
 use stack_planner::Command;
 use stack_planner::plan::volume_steps::{VolumeStep, steps};
 use stack_planner::rollout::drain;
-use stack_planner::views::removal;
 use stack_planner::volumes::moves::{Transfer, VolumeChange};
 use stack_planner::volumes::{CopyState, KeptReason, carrying, copies, writers};
 use stack_testkit::cluster::{Cluster, node};
@@ -335,8 +335,8 @@ fn an_empty_copy_without_a_record_attracts_no_task() {
 }
 
 #[test]
-fn tasks_of_a_global_service_overlap_on_shipped_files_until_one_writes_to_them() {
-    for (generation, most) in [(0, 4), (1, 3)] {
+fn tasks_of_a_global_service_never_overlap_on_writable_shipped_files() {
+    for generation in [0, 1] {
         let version = |image: &str| {
             let web = service(image).global().with(|spec| spec.update.order = UpdateOrder::StartFirst);
             let mut spec = shop([("web", web)]);
@@ -347,7 +347,7 @@ fn tasks_of_a_global_service_overlap_on_shipped_files_until_one_writes_to_them()
         report(&mut cluster, 1, holding(1, "shop_site", generation));
         cluster.deploy(version("web:2"));
         cluster.decide();
-        assert_eq!(cluster.active("shop/web").iter().filter(|task| !task.held).count(), most);
+        assert_eq!(cluster.active("shop/web").iter().filter(|task| !task.held).count(), 3);
     }
 }
 

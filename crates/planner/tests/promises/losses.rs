@@ -1,8 +1,8 @@
 //! Replicas and global services start with what their host has, so a lost copy is reported.
 
+use stack_impact::removal;
 use stack_model::inventory::{Inventory, MountCount};
 use stack_planner::Command;
-use stack_planner::views::removal;
 use stack_planner::volumes::moves::VolumeChange;
 use stack_planner::volumes::{inventory, losses};
 use stack_testkit::cluster::{Cluster, node};

@@ -1,6 +1,5 @@
 //! Relative mounts pin their task from the first write on. Anonymous volumes keep it on its host during updates.
 
-use stack_impact::data_warnings;
 use stack_model::shipping::Shipment;
 use stack_model::{Availability, Phase, Readiness, StackSpec, Task};
 use stack_planner::volumes::copies;
@@ -26,12 +25,15 @@ fn deployed(spec: StackSpec) -> (Cluster, Task, u64) {
 }
 
 #[test]
-fn a_reader_starts_first_and_fails_over() {
+fn before_its_first_write_a_task_stops_first_and_fails_over() {
     let (mut cluster, task, home) = deployed(site("1"));
     cluster.deploy(site("2"));
     cluster.decide();
     let both = cluster.active("shop/web");
-    assert!(both.len() == 2 && both.iter().all(|new| !new.held && new.node == task.node), "{both:?}");
+    assert!(
+        both.len() == 2 && both.iter().all(|new| new.held == (new.id != task.id) && new.node == task.node),
+        "{both:?}"
+    );
     cluster.settle_over_time();
     cluster.set_readiness(home, Readiness::Down);
     cluster.settle();
@@ -143,16 +145,25 @@ fn the_copy_of_a_lost_replica_is_kept_if_only_another_one_has_reported_a_write()
 }
 
 #[test]
-fn an_update_before_the_first_write_is_warned_about() {
-    let (mut cluster, task, home) = deployed(site("1"));
-    let mut pinned =
-        stack("shop", [("web", service("web").only_where("node.hostname", &format!("node-{}", home % 3 + 1)))]);
-    ship(&mut pinned, "web", "html", "1");
-    for is_warned in [true, false] {
-        for (spec, text) in [(&site("2"), "both versions can"), (&pinned, "it stays down")] {
-            let warnings = data_warnings::of_stack(&cluster.state, (spec, &Default::default()), None, &|_| true);
-            assert_eq!(warnings.concat().contains(text), is_warned, "{warnings:?}");
+fn a_first_write_at_the_shutdown_follows_an_update_to_another_host() {
+    for is_pinned in [true, false] {
+        let (mut cluster, task, home) = deployed(site("1"));
+        if is_pinned {
+            let mut pinned =
+                stack("shop", [("web", service("web").only_where("node.hostname", &format!("node-{}", home % 3 + 1)))]);
+            ship(&mut pinned, "web", "html", "1");
+            cluster.deploy(pinned);
+        } else {
+            cluster.set_availability(home, Availability::Pause);
+            cluster.deploy(site("2"));
         }
-        cluster.say(task.id, |status| status.written_volumes = ["shop_html".to_owned()].into());
+        cluster.decide();
+        assert!(cluster.active("shop/web").is_empty(), "the successor waits for the last report");
+        cluster.say(task.id, |status| {
+            status.phase = Phase::Complete;
+            status.written_volumes = ["shop_html".to_owned()].into();
+        });
+        cluster.settle();
+        assert!(cluster.state.volumes["shop_html"].moving().is_some(), "{}", cluster.unplaced("shop/web"));
     }
 }

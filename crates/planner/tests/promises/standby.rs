@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 
+use stack_impact::removal::loss;
 use stack_model::inventory::{Inventory, StandbyCopy, VolumeIdentity};
 use stack_model::spec::{StandbySpec, VolumeSpec};
 use stack_model::{Availability, Milliseconds, NodeId, Readiness, Report};
 use stack_planner::Command;
 use stack_planner::plan::volume_steps::{self, VolumeStep};
-use stack_planner::views::removal::loss;
 use stack_planner::volumes::moves::VolumeChange;
 use stack_planner::volumes::standby::{StandbyStep, of_promotion, status, steps};
 use stack_testkit::cluster::{Cluster, node};
@@ -162,9 +162,9 @@ fn a_scale_up_that_ends_the_rounds_keeps_the_data_of_the_copy() {
 #[test]
 fn a_standby_copy_guards_its_node_while_the_volume_is_out_of_reach() {
     let (mut cluster, home, standby) = protected();
-    assert!(stack_planner::views::removal::loss(&cluster.state, node(standby)).standbys.is_empty());
+    assert!(stack_impact::removal::loss(&cluster.state, node(standby)).standbys.is_empty());
     cluster.set_readiness(home, stack_model::Readiness::Down);
-    assert_eq!(stack_planner::views::removal::loss(&cluster.state, node(standby)).standbys, VOLUMES);
+    assert_eq!(stack_impact::removal::loss(&cluster.state, node(standby)).standbys, VOLUMES);
 }
 
 #[test]

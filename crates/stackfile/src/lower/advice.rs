@@ -50,7 +50,13 @@ fn canary_shares_volume(spec: &StackSpec, service: &ServiceSpec, fields: &Fields
     for mount in service.container.mounts.iter().filter(|mount| !mount.read_only) {
         let MountSource::Volume { name: Some(key), .. } = &mount.source else { continue };
         let is_local = spec.volumes.get(key).is_some_and(|one| one.driver_options.is_empty() && !one.start_empty);
-        if is_local && !has_shipped_files(service, key) && service.mode.slots().is_some() {
+        if is_local && service.mode.slots().is_none_or(|slots| slots == 1) {
+            let message = format!("a canary cannot start while an old task can write to {}", mount.target);
+            journal.push(
+                Problem::new(Code::NeverStartsFirst, fields.key_place(CANARY), &fields.path.key(CANARY), message)
+                    .hint("mount it with `:ro`, or remove the key"),
+            );
+        } else if is_local && !has_shipped_files(service, key) {
             let message = format!("a canary and an old task both write to the files in {} on their host", mount.target);
             journal.push(
                 Problem::new(Code::DataOnOneHost, fields.key_place(CANARY), &fields.path.key(CANARY), message)
@@ -86,16 +92,14 @@ fn never_starts_first(service: &ServiceSpec) -> Option<&'static str> {
 fn one_writer(spec: &StackSpec, service: &ServiceSpec) -> Option<&'static str> {
     let is_alone = service.mode.slots() == Some(1);
     let has_one = |name: &String| {
-        // A volume with shipped files counts as having a writer only after a container first writes to it.
-        !has_shipped_files(service, name)
-            && spec.volumes.get(name).is_some_and(|volume| {
-                (is_alone || is_per_replica(volume)) && volume.driver_options.is_empty() && !volume.start_empty
-            })
+        spec.volumes.get(name).is_some_and(|volume| {
+            (is_alone || is_per_replica(volume)) && volume.driver_options.is_empty() && !volume.start_empty
+        })
     };
     let mut written = service.container.mounts.iter().filter(|mount| !mount.read_only);
     let found =
         written.any(|mount| matches!(&mount.source, MountSource::Volume { name: Some(name), .. } if has_one(name)));
-    found.then_some("two tasks would write to the same volume")
+    found.then_some("two tasks would write to the same volume, unless you mount it with `:ro`")
 }
 
 /// Whether the user has constrained the service to specific hosts.

@@ -126,7 +126,7 @@ impl World {
 
     /// Simulates `stack node rm` without `--force`, then erases the host's disk.
     fn retire(&mut self, node: NodeId) -> Result<(), String> {
-        let has_last_copy = stack_planner::views::removal::loss(&self.state, node) != Default::default();
+        let has_last_copy = stack_impact::removal::loss(&self.state, node) != Default::default();
         // The first host is the one that restores backups.
         if has_last_copy
             || node == NodeId::from_bits(1)

@@ -1,10 +1,9 @@
 //! Pure. What would be lost by removing a node.
 
 use stack_model::NodeId;
-
-use crate::images;
-use crate::state::State;
-use crate::volumes::{self, reconciliation};
+use stack_planner::images;
+use stack_planner::state::State;
+use stack_planner::volumes::{self, reconciliation};
 
 /// The data that exists only on one node. A node can be removed without `--force` only if there is no such data.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
