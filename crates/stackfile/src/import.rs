@@ -34,9 +34,7 @@ pub fn import_routes(source: Source<'_>, environment: &Environment) -> Result<Im
     let mut import = Import::default();
     traefik::translate(&services, &mut import);
     caddy::translate(&services, &mut import);
-    for service in &services {
-        nginx_proxy::translate(service, &mut import);
-    }
+    nginx_proxy::translate(&services, &mut import);
     for (service, port) in services.iter().flat_map(|service| service.items("ports").map(|port| (service.name, port))) {
         if ["80", "443"].contains(&text(&port["published"]).as_str()) {
             import.notes.insert(format!("`{service}` must stop publishing ports 80 and 443 before the first route"));

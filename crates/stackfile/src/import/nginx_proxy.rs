@@ -8,8 +8,19 @@ use super::{Draft, Import, Service, comma_separated, pairs};
 
 const PRIVATE_NETWORKS: [&str; 5] = ["127.0.0.0/8", "10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "fc00::/7"];
 const LABELS: &str = "com.github.nginx-proxy.";
+const LOGINS: &str = "/etc/nginx/htpasswd";
 
-pub(super) fn translate(service: &Service<'_>, import: &mut Import) {
+pub(super) fn translate(services: &[Service<'_>], import: &mut Import) {
+    let mounts = services.iter().flat_map(|service| service.items("volumes"));
+    let logins: Vec<_> = mounts
+        .filter_map(|mount| mount["target"].as_str()?.strip_prefix(LOGINS))
+        .map(|rest| rest.trim_matches('/'))
+        .collect();
+    services.iter().for_each(|service| translate_service(service, &logins, import));
+}
+
+/// `logins` are the mounted files of [`LOGINS`], whose names begin with a host. An empty one is the whole directory.
+fn translate_service(service: &Service<'_>, logins: &[&str], import: &mut Import) {
     let variables: BTreeMap<_, _> =
         pairs(&service.keys["environment"]).filter(|(_, value)| !value.is_empty()).collect();
     let get = |name: &str| variables.get(name).map_or("", String::as_str);
@@ -61,6 +72,9 @@ pub(super) fn translate(service: &Service<'_>, import: &mut Import) {
         route
             .notes
             .push("the logins, certificates and settings in the directories of nginx-proxy were not read".to_owned());
+        if logins.iter().any(|file| file.is_empty() || file.starts_with(host)) {
+            route.gaps.push(format!("{host} may have a login in {LOGINS}; use `basic_auth`"));
+        }
         import.routes.push(route);
     }
 }

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
+use stack_model::ingress::wildcard_of;
 
 use super::Draft;
 use crate::{Environment, FileError, Files, Severity, Source, SourceFile};
@@ -44,8 +45,9 @@ pub(super) fn valid_file(routes: &mut [Draft]) -> String {
 
 /// Also returns the index of the active route on each line.
 fn file(routes: &[Draft]) -> (String, BTreeMap<usize, usize>) {
-    let incomplete: BTreeSet<_> =
-        routes.iter().filter(|route| !route.gaps.is_empty()).map(|route| route.get("host")).collect();
+    let with_gaps = routes.iter().filter(|route| !route.gaps.is_empty()).map(|route| route.get("host"));
+    // A wildcard would get the visitors of a name that is left out.
+    let incomplete: BTreeSet<_> = with_gaps.flat_map(|host| [host.to_owned(), wildcard_of(host)]).collect();
     let is_active = |route: &Draft| !incomplete.contains(route.get("host"));
     let line = |is_active: bool, text: &str| format!("{}{text}", if is_active { "" } else { "# " });
     let mut lines = vec![if routes.iter().any(is_active) { "services:" } else { "services: {}" }.to_owned()];

@@ -68,6 +68,22 @@ fn a_login_of_caddy_is_not_lost_for_the_path_of_another_service() {
 }
 
 #[test]
+fn a_name_with_a_mounted_login_is_left_out_with_its_wildcard() {
+    for (file, is_protected) in [("", true), ("/x.a.test", true), ("/b.test", false)] {
+        let output = import(&format!(
+            "services:
+  proxy: {{image: 'a:1', volumes: ['/srv/users:/etc/nginx/htpasswd{file}']}}
+  web: {{image: 'a:1', environment: {{VIRTUAL_HOST: 'x.a.test,*.a.test'}}}}"
+        ));
+        assert_eq!(
+            [output.starts_with("services: {}"), output.contains("untranslated")],
+            [is_protected; 2],
+            "{output}"
+        );
+    }
+}
+
+#[test]
 fn a_difference_in_meaning_is_named() {
     for (keys, expected) in [
         ("labels: {caddy: b.test, caddy.redir: 'https://a.test{uri}'}", "untranslated: b: the label caddy.redir"),
