@@ -181,6 +181,9 @@ pub struct ProxyRequest {
     pub preflight: bool,
     /// Connect to the host's own backends whose `stack/service:port` starts with this.
     pub probe: Option<String>,
+    /// Connect to this port of those backends instead.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub port: Option<u16>,
 }
 
 /// `POST /v1/node/ingress`: a long poll that returns when the generation differs, or after 30 s.

@@ -50,6 +50,9 @@ pub struct AssignedTask {
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[schema(value_type = BTreeMap<String, Vec<String>>)]
     pub resources: NamedResources,
+    /// The task first becomes ready when it accepts connections on these TCP ports.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub awaited_ports: BTreeSet<u16>,
     /// The user request that caused this, for logging.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub request: Option<RequestId>,

@@ -12,12 +12,14 @@ use crate::inventory::Inventory;
 use crate::name::ServiceKey;
 use crate::network::NetworkService;
 use crate::task::Phase;
-use crate::time::Timestamp;
+use crate::time::{Milliseconds, Timestamp};
 
 /// The message of a task while its container is created.
 pub const CREATING: &str = "creating the container";
 /// The message of a task during the first start of its container.
 pub const STARTING: &str = "starting";
+/// How long a task may refuse the port of a route before its release fails.
+pub const LISTEN_TIMEOUT: Milliseconds = Milliseconds::from_seconds(60);
 
 /// The observed state of one task.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -60,6 +62,9 @@ pub struct TaskStatus {
     /// Pulling the task's images failed several times in a row.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub lacks_image: bool,
+    /// The task has refused one of its awaited ports for a minute.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub listen_timed_out: bool,
     /// The full names of the volumes behind the task's relative mounts that a container on this host has written to.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub written_volumes: BTreeSet<String>,
@@ -124,6 +129,7 @@ impl TaskStatus {
             pid: None,
             prepared: false,
             lacks_image: false,
+            listen_timed_out: false,
             written_volumes: BTreeSet::new(),
             anonymous_volumes: BTreeSet::new(),
             host_paths: BTreeMap::new(),
@@ -136,6 +142,7 @@ impl TaskStatus {
     pub fn has_had_failure(&self) -> bool {
         self.exit_code.is_some()
             || self.lacks_image
+            || self.listen_timed_out
             || self.phase.is_terminal()
             || self.health == Some(Health::Unhealthy)
             || is_retry(self.message.as_deref())

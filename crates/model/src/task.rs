@@ -1,6 +1,6 @@
 //! Pure. Tasks, written by the leader's plan through `apply`. The agent writes `status`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -186,6 +186,9 @@ pub struct Task {
     /// Its units of named generic resources.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub resources: NamedResources,
+    /// See [`crate::AssignedTask::awaited_ports`]. Set by the leader's plan.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub awaited_ports: BTreeSet<u16>,
     /// The task should stop, but keeps running until no host sends it new connections. Set by `apply`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub draining: Option<Draining>,

@@ -405,6 +405,8 @@ pub struct NewTask {
     /// The task is not created if the records no longer agree with these.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub copies: Chosen,
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub awaited_ports: BTreeSet<u16>,
 }
 
 /// One atomic step of a plan.

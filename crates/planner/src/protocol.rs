@@ -128,6 +128,9 @@ impl Change {
                 COPIES
             }
             Self::MoveVolumes { .. } => COPIES,
+            Self::StartTask { start } | Self::ReplaceLostTask { start, .. } if !start.awaited_ports.is_empty() => {
+                needs(PROTOCOL_0_4, "awaited ports")
+            }
             Self::StartTask { start } | Self::ReplaceLostTask { start, .. } if !start.resources.is_empty() => {
                 GENERIC_RESOURCES
             }

@@ -7,6 +7,7 @@ pub mod drain;
 pub(crate) mod former_slots;
 pub(crate) mod gates;
 pub(crate) mod jobs;
+pub(crate) mod listeners;
 pub mod machine;
 pub mod runs;
 pub mod sidecars;
@@ -428,6 +429,7 @@ pub(crate) fn stand<'a>(
         }) && !affinity::is_violated(state, service, task)
             && !location::is_displaced(state, service, task)
             && !is_stuck_on_full_disk(state, task)
+            && !listeners::awaits_former_port(service, task)
     };
     let active: Vec<&'a Task> = tasks.iter().copied().filter(|task| task.is_active()).collect();
     let good = |task: &&&'a Task| is_current(service, task) && fits(task) && !is_down(task.node);
@@ -607,7 +609,8 @@ fn check_rollout(
     // The failure of an earlier attempt still counts if nothing is going to replace its task.
     let stays_broken = |Task { desired, status, .. }: &Task| {
         let keeps_crashing = !status.ready && status.restarts >= verdict::CRASH_LOOP_RESTARTS;
-        *desired == DesiredState::Running && (keeps_crashing || status.phase == Phase::Failed)
+        *desired == DesiredState::Running
+            && (keeps_crashing || status.listen_timed_out || status.phase == Phase::Failed)
     };
     let failed: Vec<&Task> = state
         .tasks_of(key)
@@ -616,7 +619,9 @@ fn check_rollout(
             partners::with_sidecars(state, task).find(|task| {
                 let proved = task.ready_since.is_some_and(|since| now.since(since) >= policy.monitor)
                     || (!service.rollout.has_canaries() && has_outlasted(task, policy.monitor));
-                matches!(task.status.phase, Phase::Failed | Phase::Rejected) || (task.status.restarts > 0 && !proved)
+                matches!(task.status.phase, Phase::Failed | Phase::Rejected)
+                    || (task.status.restarts > 0 && !proved)
+                    || listeners::has_timed_out(service, task)
             })
         })
         .collect();

@@ -1,6 +1,6 @@
 //! Pure. The state in snapshots and backups.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -233,6 +233,8 @@ struct StoredTask {
     addresses: BTreeMap<String, Vec<IpAddr>>,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     resources: NamedResources,
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    awaited_ports: BTreeSet<u16>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     draining: Option<Draining>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -265,6 +267,7 @@ impl StoredTask {
             newer: task.newer,
             addresses: task.addresses,
             resources: task.resources,
+            awaited_ports: task.awaited_ports,
             draining: task.draining,
             request: task.request,
             created_at: task.created_at,
@@ -290,6 +293,7 @@ impl StoredTask {
             newer: self.newer,
             addresses: self.addresses,
             resources: self.resources,
+            awaited_ports: self.awaited_ports,
             draining: self.draining,
             request: self.request,
             created_at: self.created_at,

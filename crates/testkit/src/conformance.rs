@@ -45,6 +45,7 @@ fn assigned(spec: &TaskSpec) -> Arc<AssignedTask> {
     Arc::new(AssignedTask {
         held: false,
         claim: None,
+        awaited_ports: Default::default(),
         request: None,
         service,
         slot: Slot::Replica(1),

@@ -169,7 +169,7 @@ impl FakeHost {
             };
             (*task, observed)
         });
-        Observed { containers: containers.collect(), inventory: self.inventory() }
+        Observed { containers: containers.collect(), inventory: self.inventory(), ..Observed::default() }
     }
 
     fn inventory(&self) -> Inventory {
@@ -472,6 +472,10 @@ impl SharedFakeHost {
 }
 
 impl Host for SharedFakeHost {
+    async fn accepts(&self, _address: std::net::SocketAddr) -> bool {
+        true
+    }
+
     async fn observe(&self) -> Observed {
         self.lock().observe()
     }

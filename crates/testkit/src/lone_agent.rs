@@ -90,6 +90,7 @@ impl LoneAgent {
         let assigned = AssignedTask {
             held: false,
             claim: None,
+            awaited_ports: Default::default(),
             request: None,
             service: key(of),
             slot: Slot::Replica(1),

@@ -13,12 +13,17 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 const CONCURRENCY: usize = 64;
 
 /// Whether a task on this host accepts connections, for each upstream with this prefix that has such a task.
-pub(super) async fn local_backends(backends: &Backends, prefix: &str) -> BTreeMap<String, bool> {
+pub(super) async fn local_backends(backends: &Backends, prefix: &str, port: Option<u16>) -> BTreeMap<String, bool> {
+    let probed = |address: SocketAddr| SocketAddr::new(address.ip(), port.unwrap_or(address.port()));
     let upstreams = backends.ready.iter().filter(|(name, _)| name.starts_with(prefix));
     let local = upstreams.map(|(name, endpoints)| {
         (
             name.clone(),
-            endpoints.iter().filter(|endpoint| endpoint.preferred).map(|endpoint| endpoint.address).collect::<Vec<_>>(),
+            endpoints
+                .iter()
+                .filter(|endpoint| endpoint.preferred)
+                .map(|endpoint| probed(endpoint.address))
+                .collect::<Vec<_>>(),
         )
     });
     let local: Vec<_> = local.filter(|(_, addresses)| !addresses.is_empty()).collect();

@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
+use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 use stack_model::inventory::Inventory;
@@ -18,6 +19,8 @@ pub struct Observed {
     pub containers: BTreeMap<TaskId, ObservedContainer>,
     /// The volumes, read after the containers.
     pub inventory: Inventory,
+    /// For each task that refuses an awaited port, one of those. The reconcile loop adds them.
+    pub refused_ports: BTreeMap<TaskId, u16>,
 }
 
 /// A task's container.
@@ -101,6 +104,9 @@ pub trait Host: Send + Sync + 'static {
     fn has_images(&self, _task: &stack_model::AssignedTask) -> bool {
         false
     }
+
+    /// Whether a task on this host accepts a TCP connection.
+    fn accepts(&self, address: SocketAddr) -> impl Future<Output = bool> + Send;
 
     /// Executes one step. Idempotent.
     fn execute(&self, step: &Step) -> impl Future<Output = Result<(), StepFailure>> + Send;

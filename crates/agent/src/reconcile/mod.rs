@@ -5,6 +5,7 @@ mod backends;
 pub mod host;
 pub mod ledger;
 mod lingering;
+mod listeners;
 pub mod metrics;
 pub mod networks;
 mod overdue;
@@ -168,7 +169,12 @@ impl<H: Host> Reconciler<H> {
         busy: &mut BTreeSet<TaskId>,
         pulled: &mut BTreeMap<TaskId, Option<Digest>>,
     ) -> Option<Timestamp> {
-        let have = self.host.observe().await;
+        let mut have = self.host.observe().await;
+        let pending = {
+            let ledger = self.ledger.lock().await;
+            listeners::pending(ledger.assignment(), &have, ledger.memory())
+        };
+        have.refused_ports = listeners::refused(&*self.host, pending).await;
         let now = now();
         let left = START_WITHOUT_CONTROLLER.saturating_sub(started.elapsed());
         let is_awaited = !self.contact.was_made();

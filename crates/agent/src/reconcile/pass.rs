@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use stack_model::{Assignment, DesiredState, Exit, Report, TaskId, Timestamp};
 
 use crate::reconcile::host::{Observed, ObservedState};
+use crate::reconcile::listeners;
 use crate::reconcile::plan::{PlanInputs, Step, plan};
 use crate::reconcile::report::{end_text, remember, report};
 use crate::reconcile::restart_state::Memory;
@@ -59,7 +60,8 @@ pub fn pass(want: &Assignment, have: &Observed, inputs: PlanInputs<'_>) -> Pass 
             _ => {}
         }
     }
-    let report = report(want, have, PlanInputs { memory: &memory, ..inputs });
+    let mut report = report(want, have, PlanInputs { memory: &memory, ..inputs });
+    let probe_at = listeners::require(want, have, &mut memory, &mut report, inputs.now);
     remember(&mut memory, &report);
     for (task, status) in report.tasks.iter().filter(|(_, status)| status.ready) {
         if want.tasks.get(task).is_some_and(|assigned| !assigned.spec.sidecars.is_empty()) {
@@ -71,7 +73,7 @@ pub fn pass(want: &Assignment, have: &Observed, inputs: PlanInputs<'_>) -> Pass 
     for (task, assigned) in &want.tasks {
         memory.tasks.get_mut(task).into_iter().for_each(|memory| memory.forget_restarts(&assigned.spec.restart));
     }
-    Pass { steps: steps.steps, report, memory, wake_at: steps.wake_at }
+    Pass { steps: steps.steps, report, memory, wake_at: steps.wake_at.into_iter().chain(probe_at).min() }
 }
 
 /// Records the exits of containers that should be running. The engine keeps only the latest one, and only until the restart.

@@ -91,6 +91,12 @@ pub struct TaskMemory {
     /// For a partner, the start of its last run in which all sidecars became ready.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ready_run: Option<Timestamp>,
+    /// It has accepted connections on its awaited ports, which are not probed again.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_listened: bool,
+    /// Since when only an awaited port keeps it from being ready.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub refuses_since: Option<Timestamp>,
 }
 
 impl TaskMemory {

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -22,6 +22,7 @@ use stack_model::{AssignedTask, Health, NodeId, RegistryCredential, TaskId, Time
 use stack_network::dns::Layer;
 use stack_network::encryption::Tunnels;
 use stack_network::overlay::Reconciled;
+use tokio::net::TcpStream;
 use tokio::sync::Notify;
 use tokio::sync::broadcast::error::RecvError;
 use tokio_util::sync::CancellationToken;
@@ -65,6 +66,8 @@ pub fn log_query(query: &LogQuery) -> stack_engine::logs::LogQuery {
 
 /// How long a step waits for its task's networks before it is retried later.
 const NETWORKS_WAIT: Duration = Duration::from_secs(5);
+/// The kernel answers for a local task at once, and the reconcile loop waits meanwhile.
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(100);
 /// The underlay MTU to assume if the interface with the host's address is not found.
 const DEFAULT_MTU: u32 = 1500;
 /// Maximum length of a health check output excerpt, in bytes.
@@ -401,7 +404,11 @@ impl Host for EngineHost {
                 .insert(task, observed(&container, ObservedVolumes { written, anonymous, heir, writes, host_paths }));
         }
         self.recount.tick(self.engine.volumes(), in_use);
-        Observed { containers, inventory: self.inventory.get(&self.engine, used).await }
+        Observed { containers, inventory: self.inventory.get(&self.engine, used).await, ..Observed::default() }
+    }
+
+    async fn accepts(&self, address: SocketAddr) -> bool {
+        matches!(tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await, Ok(Ok(_)))
     }
 
     fn has_images(&self, task: &AssignedTask) -> bool {

@@ -8,6 +8,7 @@ use stack_api::views::StackDetail;
 use stack_api::{Client, routes};
 use stack_model::Timestamp;
 use stack_model::ingress::{ANY_HOST, IngressRoute, Tls, serving_route, wildcard_of};
+use stack_model::report::LISTEN_TIMEOUT;
 
 use super::ingress::{APPLY_TIMEOUT, closed_addresses, fetch, require_proxies, target, wait, warn_about_proxies};
 use crate::failure::{ExitCode, Failure};
@@ -16,8 +17,6 @@ use crate::request::QUICK;
 
 /// The previous routes serve only warnings, and must not delay the error of a cluster without a quorum.
 const BEGIN_TIMEOUT: Duration = Duration::from_secs(2);
-/// Without a health check, a task is ready before it listens.
-const LISTEN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The routes of a stack before a release.
 #[derive(Default)]
@@ -91,7 +90,7 @@ impl RouteReport {
                 .await?;
         if let Some(route) = view.routes.iter().find(|route| route.refused) {
             output::progress(&format!("waiting for {} to accept connections", target(route)));
-            let timeout = LISTEN_TIMEOUT.min(time_left);
+            let timeout = LISTEN_TIMEOUT.to_duration().min(time_left);
             view = wait(client, Some(stack), timeout, |view| !view.routes.iter().any(|route| route.refused)).await?;
         }
         view.routes.iter().for_each(|route| output::progress(&format!("{} -> {}", route.url, target(route))));

@@ -60,8 +60,11 @@ pub(crate) async fn ask_all<R: DeserializeOwned>(
 
 /// Also probes the backends of one stack, or of all.
 pub(crate) async fn statuses(store: &Store, state: &State, stack: Option<&str>) -> Vec<ProxyView> {
-    let request =
-        ProxyRequest { preflight: false, probe: Some(stack.map(|stack| format!("{stack}/")).unwrap_or_default()) };
+    let request = ProxyRequest {
+        preflight: false,
+        probe: Some(stack.map(|stack| format!("{stack}/")).unwrap_or_default()),
+        port: None,
+    };
     let failed = |reason: String| ProxyStatus { problem: Some(reason), ..ProxyStatus::default() };
     let responses = ask_all(store, state, routes::HOST_INGRESS, &request).await.into_iter();
     let up = responses.map(|(node_name, response)| ProxyView {
@@ -144,7 +147,7 @@ impl Step for RouteProbes {
             if suspects.len() > MAX_SINGLE_PROBES { vec![String::new()] } else { suspects.keys().cloned().collect() };
         let mut accepts = BTreeMap::<String, bool>::new();
         for prefix in prefixes {
-            let request = ProxyRequest { preflight: false, probe: Some(prefix) };
+            let request = ProxyRequest { preflight: false, probe: Some(prefix), port: None };
             let responses = ask_all::<ProxyStatus>(store, &state, routes::HOST_INGRESS, &request).await;
             for (upstream, result) in
                 responses.into_iter().flat_map(|(_, status)| status).flat_map(|status| status.accepts)

@@ -164,6 +164,7 @@ pub async fn run(context: &Context, stack: StackName, frames: IncomingFrames<Run
         claim: None,
         addresses: BTreeMap::new(),
         resources: BTreeMap::new(),
+        awaited_ports: Default::default(),
         request: None,
     };
     let node_name = node.name.clone();

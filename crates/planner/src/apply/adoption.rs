@@ -286,6 +286,7 @@ fn adopted(
         newer,
         addresses: assigned.addresses.clone(),
         resources: assigned.resources.clone(),
+        awaited_ports: assigned.awaited_ports.clone(),
         draining: None,
         request: assigned.request.clone(),
         created_at: state.time,

@@ -386,6 +386,7 @@ fn start_task(state: &mut State, start: NewTask, instead_of: Option<TaskId>, loa
         held: start.held,
         addresses,
         resources: start.resources,
+        awaited_ports: start.awaited_ports,
         draining: None,
         request: service.request.clone(),
         created_at: state.time,

@@ -6,6 +6,7 @@ use stack_model::{Availability, Node, NodeId, Phase, ServiceKey, Slot, Task};
 
 use crate::command::NewTask;
 use crate::plan::Ids;
+use crate::rollout::listeners;
 use crate::schedule::{Hints, Scheduler, TaskRequest, affinity, is_full, matches_constraints};
 use crate::state::{Service, State};
 use crate::volumes::groups::{self, Member};
@@ -218,6 +219,7 @@ impl<'a> Placing<'a, '_, '_> {
             surge: false,
             resumes: self.state.nodes.get(&node).is_some_and(|node| node.availability != Availability::Active),
             resources,
+            awaited_ports: listeners::awaited_ports(self.state, (self.key, self.service), node, instead_of.is_some()),
             copies: claims::choose(self.state, (self.key, self.service), slot, node),
         }
     }

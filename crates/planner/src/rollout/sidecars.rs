@@ -117,6 +117,7 @@ pub(crate) fn start(state: &mut State, service: &Service, task: &Task, copies: &
             // `track` launches it.
             held: true,
             resources: BTreeMap::new(),
+            awaited_ports: Default::default(),
             ..task.clone()
         };
         state.insert_task(sidecar);

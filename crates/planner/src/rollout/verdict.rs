@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 use stack_model::lifecycle::DependencyCondition;
 use stack_model::release::ReleaseOutcome;
+use stack_model::report::LISTEN_TIMEOUT;
 use stack_model::spec::RestartCondition;
 use stack_model::{DesiredState, Exit, Milliseconds, Phase, ServiceKey, ServiceName, ServiceSpec, Task, Timestamp};
 
@@ -12,7 +13,7 @@ use crate::names::{because, located, node_name, task_name};
 use crate::partners::sibling;
 use crate::rollout::machine::Rollout;
 use crate::rollout::status::{ServiceStatus, status_of};
-use crate::rollout::{former_slots, gates, is_current, stable, transfers};
+use crate::rollout::{former_slots, gates, is_current, listeners, stable, transfers};
 use crate::state::{Service, Stack, State};
 
 /// The number of restarts after which a container that is not ready counts as crash-looping.
@@ -20,8 +21,6 @@ pub(crate) const CRASH_LOOP_RESTARTS: u32 = 3;
 const MIN_STEADY_RUN: Milliseconds = Milliseconds::from_seconds(10);
 /// Within this time after a release, the leader has probed its routes.
 const FIRST_PROBE: Milliseconds = Milliseconds::from_seconds(15);
-/// How long a route may refuse connections before an atomic release fails. Without a health check, a task is ready before it listens.
-const LISTEN_TIMEOUT: Milliseconds = Milliseconds::from_seconds(60);
 /// How long a rejected task is retried, possibly on other nodes, before its release fails.
 const PLACEMENT_TIMEOUT: Milliseconds = Milliseconds::from_seconds(3);
 
@@ -276,6 +275,9 @@ fn failed_since(
 ) -> Option<String> {
     if status.failed > 0 {
         return Some(format!("{} of {} tasks of {} failed permanently", status.failed, status.desired, key.service));
+    }
+    if let Some(task) = current_tasks(state, key, service).find(|task| listeners::has_timed_out(service, task)) {
+        return Some(format!("{} is not ready{}", located(state, task), because(task)));
     }
     let restart = service.spec.restart;
     let has_retry_limit =

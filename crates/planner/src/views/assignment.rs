@@ -48,6 +48,7 @@ pub fn assignment(state: &State, node: NodeId) -> Assignment {
                 claim: task.claim.clone(),
                 addresses: task.addresses.clone(),
                 resources: task.resources.clone(),
+                awaited_ports: task.awaited_ports.clone(),
                 request: task.request.clone(),
             },
         );

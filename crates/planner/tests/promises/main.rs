@@ -29,6 +29,7 @@ mod incremental;
 mod ingress;
 mod jobs;
 mod limits;
+mod listeners;
 mod losses;
 mod moves;
 mod networks;

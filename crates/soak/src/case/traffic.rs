@@ -16,6 +16,8 @@ pub enum Failure {
 pub enum Event {
     /// A new version of the public services, with this many replicas.
     Release(usize),
+    /// A new version whose route has a port that it does not listen on. It is aborted.
+    WrongPort,
     /// The private service gets new addresses this many times.
     Churn(usize),
     Drain(usize),
@@ -33,6 +35,7 @@ pub fn generate(seed: u64) -> Vec<Incident> {
         6..=8 => {
             Event::Fail(1 + random.below(4), random.pick(&[Failure::PowerCut, Failure::DeadDaemon, Failure::Partition]))
         }
+        _ if random.below(2) == 0 => Event::WrongPort,
         _ => Event::Recover,
     };
     (0..10).map(event).map(Incident::Traffic).collect()

@@ -21,21 +21,21 @@ END
 # excuse all|none|HOST
 excuse() { echo "$1" >"$WORK/traffic/next" && mv "$WORK/traffic/next" "$WORK/traffic/excused"; }
 
-# release_sites REPLICAS
+# release_sites REPLICAS [PORT OPTION]
 release_sites() {
     local public="environment: {VERSION: '$RANDOM'}, deploy: {replicas: $1, update_config: {order: start-first, monitor: 1s}},
     healthcheck: {test: [CMD, busybox, wget, -qO-, 'http://127.0.0.1/'], start_period: 1m, start_interval: 300ms}"
     server_of() { echo "$box, command: [sh, -c, 'echo $1 >/index.html; exec busybox httpd -f -h /']"; }
     cat >shop.yml <<END
 services:
-  one: {$(server_of one), $public, ports: ["8001:80"], x-stack-ingress: [{host: one.test, port: 80, tls: none, hold: 5s}]}
+  one: {$(server_of one), $public, ports: ["8001:80"], x-stack-ingress: [{host: one.test, port: ${2:-80}, tls: none, hold: 5s}]}
   two: {$(server_of two), $public, ports: ["8002:80"], x-stack-ingress: [{host: two.test, port: 80, tls: none, hold: 5s}]}
   private: {$(server_of private), deploy: {replicas: 4, update_config: {parallelism: 0, monitor: 1ms, order: stop-first}}}
   client: {$box, environment: {HOST: "{{.Node.Hostname}}"}, volumes: ["$WORK/traffic:/traffic"], deploy: {mode: global},
     command: [sh, /traffic/client]}
 networks: {default: {ipam: {config: [{subnet: 10.99.0.0/27}]}}}
 END
-    stack deploy -n shop shop.yml --stable 0s
+    stack deploy -n shop shop.yml --stable 0s "${@:3}"
 }
 has_healed() { has_left "$1" && stack services --format json | jq -e 'all(.converged)' >/dev/null; }
 

@@ -238,7 +238,10 @@ fn a_change_that_breaks_or_opens_a_route_is_not_silent() {
     assert!(code == Some(1) && output.contains("`web` would serve http://shop.test/admin without `allow`"), "{output}");
     assert!(curl(&cluster, "node2", &["http://shop.test/admin"]).starts_with("403"));
 
-    let (code, output) = run(&["--timeout", "25s"], &file(8089, protected));
+    let (code, output) = run(&[], &file(8089, protected));
+    assert!(code == Some(1) && output.contains("this would break http://shop.test/"), "{output}");
+    let renamed = file(8089, protected).replace("shop.test, port", "new.test, port");
+    let (code, output) = run(&["--timeout", "25s"], &renamed);
     assert!(code == Some(4) && output.contains("no task of shop/web:8089 accepts connections"), "{output}");
     assert!(cluster.stack_ok(&["ingress", "ls"]).contains("1, refusing connections"));
     assert!(text(&cluster.stack(&["doctor"])).contains("no task of shop/web:8089 accepts connections"));
@@ -357,5 +360,24 @@ fn an_alias_answers_while_a_broken_service_of_that_name_replaces_it() {
     let broken = file("2", "    entrypoint: ['false']\n    healthcheck: {test: 'false'}").replace("  web:", "  site:");
     assert_eq!(deploy(&cluster, &broken).0, 4);
     assert_eq!(cluster.stack_ok(&["exec", "shop/client", "--", "wget", "-qO-", "http://site:8080/"]).trim(), "1");
+    cluster.down();
+}
+
+#[test]
+fn the_old_task_serves_until_the_new_one_listens() {
+    let cluster = cluster(1, 1, &[]);
+    let file = |version, port: u16| {
+        let route = format!("{{host: shop.test, port: {port}, tls: none}}");
+        shop(version, "{update_config: {order: start-first, monitor: 0s}}", &[&route], "")
+    };
+    deploy_ok(&cluster, &file("1", 8080));
+    cluster.stack_ok(&["deploy", "--detach", &cluster.file("shop.yml", &file("2", 8089))]);
+    cluster.wait("the reason", || {
+        let tasks = cluster.stack_ok(&["ps", "--format", "json"]);
+        tasks.contains("does not accept connections on port 8089").then_some(()).ok_or(tasks)
+    });
+    assert_eq!(curl(&cluster, "node1", &["http://shop.test/"]), "1");
+    deploy_ok(&cluster, &file("2", 8080));
+    assert_eq!(curl(&cluster, "node1", &["http://shop.test/"]), "2");
     cluster.down();
 }

@@ -7,6 +7,10 @@ impl OnCall<'_> {
     pub(super) fn under_traffic(&mut self, event: Event) -> Result<(), End> {
         match event {
             Event::Release(replicas) => self.check("4-release", &format!("release_sites {replicas}"))?,
+            Event::WrongPort => {
+                self.must("release_sites 2 81 --detach && sleep 10")?;
+                self.check("4-release", "stack rollout abort shop")?;
+            }
             Event::Churn(times) => {
                 (0..times).try_for_each(|_| self.check("4-release", "stack restart shop/private"))?
             }

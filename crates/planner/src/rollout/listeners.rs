@@ -1,0 +1,46 @@
+//! Pure. While an older version serves a route, a new task is ready only once it accepts connections on the route's port.
+
+use std::collections::BTreeSet;
+
+use stack_model::node::PROTOCOL_0_4;
+use stack_model::{NodeId, Task};
+
+use super::{is_current, policy};
+use crate::state::{Service, State};
+use crate::volumes::groups::Member;
+
+/// None if no other task would be left: one dead route must not take down the other addresses of its service.
+pub(crate) fn awaited_ports(
+    state: &State,
+    (key, service): Member<'_>,
+    node: NodeId,
+    stops_first: bool,
+) -> BTreeSet<u16> {
+    let is_newest = state.services.get(key).is_some_and(|newest| newest.version == service.version);
+    let Some(routed) = state.ingress.services.get(key).filter(|_| is_newest && state.supports(node, PROTOCOL_0_4))
+    else {
+        return BTreeSet::new();
+    };
+    let serves = |task: &&Task| task.is_active() && task.status.ready && state.is_up(task.node);
+    let batch = usize::try_from(policy(service).parallelism).ok().filter(|batch| *batch > 0).unwrap_or(usize::MAX);
+    let serving = || state.tasks_of(key).filter(serves);
+    let is_served = service.rollout.stable().is_some()
+        && serving().any(|task| !is_current(service, task))
+        && (!stops_first || serving().nth(batch).is_some());
+    let routes = service.spec.ingress.iter().filter(|route| {
+        let giver = routed.predecessor(route).map(|old| &old.service).filter(|giver| *giver != key && !stops_first);
+        (is_served || giver.is_some_and(|giver| state.tasks_of(giver).any(|task| serves(&task))))
+            && !state.alerts.refusing_upstreams.contains_key(&route.upstream(key))
+    });
+    routes.filter_map(|route| route.port).collect()
+}
+
+/// Correcting a route's port does not change the task's spec.
+pub(crate) fn awaits_former_port(service: &Service, task: &Task) -> bool {
+    let is_former = |port: &u16| service.spec.ingress.iter().all(|route| route.port != Some(*port));
+    !task.status.ready && task.was_ready_for.is_none() && task.awaited_ports.iter().any(is_former)
+}
+
+pub(crate) fn has_timed_out(service: &Service, task: &Task) -> bool {
+    task.status.listen_timed_out && task.is_active() && !awaits_former_port(service, task)
+}

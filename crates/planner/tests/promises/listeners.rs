@@ -1,0 +1,66 @@
+//! An update replaces no further task while a new one refuses the port of its route.
+
+use stack_model::ingress::IngressRoute;
+use stack_model::spec::FailureAction;
+use stack_model::{Phase, StackSpec, Task};
+use stack_testkit::cluster::Cluster;
+use stack_testkit::specs::{Service, service, stack};
+
+use crate::releases::deployed;
+
+fn site(name: &str, web: &Service, tag: &str, port: u16) -> StackSpec {
+    let web = web.clone().command(&[tag]).with(|spec| spec.ingress = vec![IngressRoute::new("a.test", port)]);
+    stack("app", [(name, web)])
+}
+
+/// The first task of the second version, which has this name and port 81.
+fn updated(name: &str, web: &Service) -> (Cluster, Task) {
+    let mut cluster = deployed(2, site("web", web, "1", 80));
+    assert!(cluster.active("app/web").iter().all(|task| task.awaited_ports.is_empty()));
+    cluster.deploy(site(name, web, "2", 81));
+    cluster.decide();
+    let new = cluster.active(&format!("app/{name}")).into_iter().max_by_key(|task| task.revision).unwrap();
+    (cluster, new)
+}
+
+fn timed_out(web: &Service) -> Cluster {
+    let (mut cluster, new) = updated("web", web);
+    cluster.say(new.id, |status| (status.phase, status.listen_timed_out) = (Phase::Running, true));
+    cluster.decide();
+    assert_eq!(cluster.ready("app/web"), 1);
+    cluster
+}
+
+#[test]
+fn a_port_is_awaited_if_another_task_serves_meanwhile() {
+    let web = || service("web");
+    for (name, web, is_awaited) in [
+        ("web", web(), false),
+        ("web", web().start_first(), true),
+        ("web", web().replicas(2), true),
+        ("web", web().replicas(2).parallelism(2), false),
+        ("web", web().replicas(2).parallelism(0), false),
+        ("renamed", web().start_first(), true),
+    ] {
+        assert_eq!(updated(name, &web).1.awaited_ports.contains(&81), is_awaited, "{name}: {:?}", web.spec());
+    }
+}
+
+#[test]
+fn a_timeout_takes_the_failure_action() {
+    let mut cluster = timed_out(&service("web").start_first().on_failure(FailureAction::Rollback));
+    cluster.settle_over_time();
+    assert!(cluster.all_run("app/web", "1"));
+}
+
+#[test]
+fn a_corrected_port_replaces_the_task_that_awaits_the_wrong_one() {
+    let web = service("web").start_first();
+    let mut cluster = timed_out(&web);
+    assert!(cluster.service("app/web").rollout.has_failed());
+    cluster.deploy(site("web", &web, "2", 80));
+    cluster.decide();
+    cluster.settle_over_time();
+    assert!(cluster.all_run("app/web", "2") && cluster.status("app/web").converged);
+    assert_eq!(cluster.active("app/web")[0].awaited_ports, [80].into());
+}
