@@ -181,9 +181,10 @@ pub struct ProxyRequest {
     pub preflight: bool,
     /// Connect to the host's own backends whose `stack/service:port` starts with this.
     pub probe: Option<String>,
-    /// Connect to this port of those backends instead.
+    /// Connect to this address of a task on the host. It is the key of the result.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub port: Option<u16>,
+    #[schema(value_type = Option<String>)]
+    pub connect: Option<std::net::SocketAddr>,
 }
 
 /// `POST /v1/node/ingress`: a long poll that returns when the generation differs, or after 30 s.

@@ -93,13 +93,16 @@ pub struct HostRestoreQuery {
 }
 
 /// `DELETE /v1/host/volumes/{volume}`.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, IntoParams)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub struct HostRemoveQuery {
     /// A volume with a newer generation is left alone and reported as missing.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub until: Option<u64>,
+    /// So is one whose id is not in this comma-separated list.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ids: Option<String>,
 }
 
 /// A volume restored from a backup.

@@ -3,7 +3,7 @@
 use stack_model::NodeId;
 use stack_planner::images;
 use stack_planner::state::State;
-use stack_planner::volumes::{self, reconciliation};
+use stack_planner::volumes::{self, Volume, VolumeKind, inventory, reconciliation, standby};
 
 /// The data that exists only on one node. A node can be removed without `--force` only if there is no such data.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -28,7 +28,7 @@ pub fn loss(state: &State, node: NodeId) -> Loss {
     let global = volumes::copies::of_host(state, node).filter(|(_, is_needed)| *is_needed);
     Loss {
         volumes: volumes::copies::only_on(state, node).map(str::to_owned).collect(),
-        standbys: volumes::copies::last_standbys_on(state, node).map(str::to_owned).collect(),
+        standbys: last_standbys_on(state, node).map(str::to_owned).collect(),
         global_volumes: global.map(|(name, _)| name.to_owned()).collect(),
         unconfirmed: volumes::copies::unconfirmed_on(state, node).into_iter().collect(),
         images: images::needed_only_on(state, Some(node)).into_iter().collect(),
@@ -40,7 +40,26 @@ pub fn loss(state: &State, node: NodeId) -> Loss {
 #[must_use]
 pub fn left_on(state: &State, node: NodeId) -> Vec<String> {
     let volumes = volumes::copies::of_host(state, node).filter(|(_, is_needed)| !is_needed).map(|(name, _)| name);
-    let paths = volumes::copies::host_paths_on(state, node);
+    let paths = host_paths_on(state, node);
     let paths = paths.filter(|path| !volumes::copies::irreplaceable(state, path).contains(&node));
     volumes.chain(paths).map(str::to_owned).collect()
+}
+
+/// The volumes whose own host is down or has lost them, and whose newest standby copy is on a node.
+fn last_standbys_on(state: &State, node: NodeId) -> impl Iterator<Item = &str> {
+    let is_last = move |name: &&str| {
+        let has_it = |home: &NodeId| !inventory::is_lost(state, name, *home);
+        standby::newest(state, name).is_some_and(|found| found.node == node)
+            && !volumes::copies::current_nodes(state, name).iter().any(has_it)
+    };
+    let copies = state.standbys.get(&node).into_iter().flat_map(|copies| copies.values());
+    copies.flat_map(|copy| copy.volumes.keys()).map(String::as_str).filter(is_last)
+}
+
+/// The directories on a node's own disk that tasks have written to.
+fn host_paths_on(state: &State, node: NodeId) -> impl Iterator<Item = &str> {
+    let is_there = move |volume: &Volume| {
+        volume.kind == (VolumeKind::HostPath { is_local: true }) && volume.copies().any(|copy| copy.node == node)
+    };
+    state.volumes.iter().filter(move |(_, volume)| is_there(volume)).map(|(path, _)| path.as_str())
 }

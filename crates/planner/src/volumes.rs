@@ -8,9 +8,9 @@
 //! | [`losses`] | which copies their disks have lost |
 //! | [`departures`] | which volumes a rename has detached |
 //! | [`groups`] | which services must see the same copies |
-//! | [`apart`], [`conflicts`] | which services have different copies, and which deploys would mix those up |
+//! | [`apart`] | which services have different copies |
 //! | [`location`] | on which node a slot must run |
-//! | [`claims`], `writers` | which copies a new task mounts, and when |
+//! | [`claims`], `writers`, `first_writes` | which copies a new task mounts, and when |
 //! | [`carrying`] | what moves together, and where |
 //! | [`templates`] | which names hosts give to volumes with placeholders |
 //! | `protection` | which volumes have standby copies and backups |
@@ -20,9 +20,9 @@ pub mod apart;
 pub mod backups;
 pub mod carrying;
 pub mod claims;
-pub mod conflicts;
 pub mod copies;
 pub mod departures;
+pub(crate) mod first_writes;
 pub mod groups;
 pub mod inventory;
 pub mod location;
@@ -40,10 +40,10 @@ pub(crate) mod tracking;
 pub mod unverified;
 pub mod writers;
 
+pub use mounts::{Access, accesses, device, is_host_path, services, spec, tasks, users};
 pub(crate) use mounts::{
-    accesses, excludes_overlap, has_anonymous, has_local_data, has_one_writer, is_alone, is_sole_writer, is_unwritten,
+    excludes_overlap, has_anonymous, has_local_data, has_one_writer, is_alone, is_sole_writer, is_unwritten,
     is_waiting, local_volumes, may_become_bound, versions,
 };
-pub use mounts::{device, is_host_path, services, spec, tasks, users};
 pub(crate) use record::SUPERSEDED;
 pub use record::{CopyState, KeptReason, Volume, VolumeCopy, VolumeKind};

@@ -89,11 +89,13 @@ pub(crate) async fn list(
 pub(crate) async fn remove(
     State(engine): State<Engine>,
     Path(name): Path<String>,
-    Query(HostRemoveQuery { until }): Query<HostRemoveQuery>,
+    Query(HostRemoveQuery { until, ids }): Query<HostRemoveQuery>,
 ) -> Result<Json<HostVolumeView>, Rejection> {
     let work = move || {
         let volume = engine.volumes().inspect(&name)?;
-        if until.is_some_and(|until| volume.generation > until) {
+        if until.is_some_and(|until| volume.generation > until)
+            || ids.is_some_and(|ids| ids.split(',').all(|id| id != volume.id()))
+        {
             return Err(VolumeError::Missing { name });
         }
         let removed =

@@ -98,16 +98,19 @@ impl Ingress {
         taken.map(|address| format!("another process listens on port {}", address.port()))
     }
 
-    pub async fn status(&self, ProxyRequest { preflight, probe, port }: ProxyRequest) -> ProxyStatus {
+    pub async fn status(&self, ProxyRequest { preflight, probe, connect }: ProxyRequest) -> ProxyStatus {
         let mut status = self.status.borrow().clone();
         status.restored.clone_from(&self.document.borrow().restored);
         if let Some(prefix) = probe {
             let backends = Arc::clone(&self.backends.borrow());
-            status.accepts = probe::local_backends(&backends, &prefix, port).await;
-            if !status.accepts.is_empty() && port.is_none() {
+            status.accepts = probe::local_backends(&backends, &prefix).await;
+            if !status.accepts.is_empty() {
                 let failures = self.process.protocol_mismatches(status.accepts.keys().cloned().collect()).await;
                 status.accepts.extend(failures.into_iter().flatten().map(|upstream| (upstream, false)));
             }
+        }
+        if let Some(address) = connect {
+            status.accepts.extend(probe::address(address).await);
         }
         if preflight && self.is_enabled {
             status.problem = self.obstacle(status.problem).await;

@@ -10,7 +10,7 @@ use stack_api::standby::{HostPromoteRequest, RoundMode, SetAsideRequest};
 use stack_api::volumes::{FetchVolumeRequest, OfferVolumeRequest};
 use stack_api::{ErrorBody, ErrorCode, routes};
 use stack_faults::Backoff;
-use stack_model::node::PROTOCOL_0_2;
+use stack_model::node::{PROTOCOL_0_2, PROTOCOL_0_4};
 use stack_model::{Milliseconds, Node, NodeId};
 use stack_planner::plan::volume_steps::{VolumeStep, steps};
 use stack_planner::volumes::Volume;
@@ -168,12 +168,18 @@ impl Control {
     }
 
     async fn clean(&self, state: &State, name: &str, node: NodeId, generation: u64) -> Result<(), ErrorBody> {
-        let path = (routes::HOST_VOLUME_REMOVE.path, name, &*format!("?until={generation}"));
+        let sent = state
+            .volumes
+            .get(name)
+            .filter(|_| state.supports(node, PROTOCOL_0_4))
+            .and_then(|volume| volume.sent_to(node));
+        let ids = sent.map(|ids| format!("&ids={}", ids.join(","))).unwrap_or_default();
+        let path = (routes::HOST_VOLUME_REMOVE.path, name, &*format!("?until={generation}{ids}"));
         let response: Result<serde_json::Value, ErrorBody> =
             self.ask(find(state, node)?, http::Method::DELETE, path, &()).await;
         match response {
             Ok(_) => Ok(()),
-            // The volume no longer exists, or holds newer data.
+            // The volume no longer exists, or holds other data.
             Err(error) if error.code == ErrorCode::NotFound => Ok(()),
             Err(error) => Err(error),
         }

@@ -11,7 +11,7 @@ use stack_api::ingress::{ProxyRequest, ProxyStatus, ProxyView};
 use stack_api::routes::{self, Route};
 use stack_model::ingress::RestoredRoutes;
 use stack_model::node::{PROTOCOL_0_3, PROTOCOL_0_4};
-use stack_model::{Milliseconds, Readiness, Timestamp};
+use stack_model::{Milliseconds, Node, Readiness, Timestamp};
 use stack_planner::alerts::AlertChange;
 use stack_planner::ingress::IngressChange;
 use stack_planner::{Command, State};
@@ -30,6 +30,23 @@ const STARTUP_GRACE: Milliseconds = Milliseconds::from_seconds(3);
 const PASSES_PER_ROUND: u8 = 6;
 const MAX_SINGLE_PROBES: usize = 2;
 
+pub(crate) async fn ask<R: DeserializeOwned>(
+    store: &Store,
+    node: &Node,
+    route: Route,
+    request: &(impl Serialize + Sync),
+) -> Result<R, String> {
+    let mesh = store.mesh();
+    if node.description.protocol < PROTOCOL_0_3 {
+        return Err("it runs an older release, which has no ingress".to_owned());
+    }
+    let body = serde_json::to_vec(request).map_err(|error| error.to_string())?;
+    let json = (http::header::CONTENT_TYPE, http::HeaderValue::from_static("application/json"));
+    let response = mesh.post((node.id, node.address), route.path, [json].into_iter().collect(), body.into(), TIMEOUT);
+    let bytes = response.await.map_err(|error| stack_api::error::full_text(&error))?;
+    serde_json::from_slice(&bytes).map_err(|error| error.to_string())
+}
+
 /// The responses of the nodes that are up, sorted by their names.
 pub(crate) async fn ask_all<R: DeserializeOwned>(
     store: &Store,
@@ -37,22 +54,8 @@ pub(crate) async fn ask_all<R: DeserializeOwned>(
     route: Route,
     request: &(impl Serialize + Sync),
 ) -> Vec<(String, Result<R, String>)> {
-    let mesh = store.mesh();
     let nodes = state.nodes.values().filter(|node| node.readiness == Readiness::Ready);
-    let responses = join_all(nodes.map(|node| async {
-        let ask = async {
-            if node.description.protocol < PROTOCOL_0_3 {
-                return Err("it runs an older release, which has no ingress".to_owned());
-            }
-            let body = serde_json::to_vec(request).map_err(|error| error.to_string())?;
-            let json = (http::header::CONTENT_TYPE, http::HeaderValue::from_static("application/json"));
-            let response =
-                mesh.post((node.id, node.address), route.path, [json].into_iter().collect(), body.into(), TIMEOUT);
-            let bytes = response.await.map_err(|error| stack_api::error::full_text(&error))?;
-            serde_json::from_slice(&bytes).map_err(|error| error.to_string())
-        };
-        (node.name.clone(), ask.await)
-    }));
+    let responses = join_all(nodes.map(|node| async { (node.name.clone(), ask(store, node, route, request).await) }));
     let mut responses = responses.await;
     responses.sort_by(|(one, _), (other, _)| one.cmp(other));
     responses
@@ -63,7 +66,7 @@ pub(crate) async fn statuses(store: &Store, state: &State, stack: Option<&str>) 
     let request = ProxyRequest {
         preflight: false,
         probe: Some(stack.map(|stack| format!("{stack}/")).unwrap_or_default()),
-        port: None,
+        connect: None,
     };
     let failed = |reason: String| ProxyStatus { problem: Some(reason), ..ProxyStatus::default() };
     let responses = ask_all(store, state, routes::HOST_INGRESS, &request).await.into_iter();
@@ -147,7 +150,7 @@ impl Step for RouteProbes {
             if suspects.len() > MAX_SINGLE_PROBES { vec![String::new()] } else { suspects.keys().cloned().collect() };
         let mut accepts = BTreeMap::<String, bool>::new();
         for prefix in prefixes {
-            let request = ProxyRequest { preflight: false, probe: Some(prefix), port: None };
+            let request = ProxyRequest { preflight: false, probe: Some(prefix), connect: None };
             let responses = ask_all::<ProxyStatus>(store, &state, routes::HOST_INGRESS, &request).await;
             for (upstream, result) in
                 responses.into_iter().flat_map(|(_, status)| status).flat_map(|status| status.accepts)

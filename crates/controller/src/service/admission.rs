@@ -4,6 +4,7 @@
 use std::cell::LazyCell;
 
 use stack_api::ErrorCode;
+use stack_impact::copy_conflicts;
 use stack_model::access::ObjectKind;
 use stack_model::node::{PROTOCOL_0_2, PROTOCOL_0_3, PROTOCOL_0_4};
 use stack_model::release::ReleaseKind;
@@ -14,8 +15,8 @@ use stack_planner::protocol::{self, MinProtocol};
 use stack_planner::release::ReleaseOptions;
 use stack_planner::renames::stood_in_for;
 use stack_planner::rollout::transfers;
+use stack_planner::volumes::reconciliation;
 use stack_planner::volumes::writers::{self, BlockedHandover};
-use stack_planner::volumes::{conflicts, reconciliation};
 use stack_planner::{Command, Entry, Service, State, is_current};
 
 use super::{Failure, ingress_checks, route_changes, shipping, volumes};
@@ -116,7 +117,7 @@ pub(super) fn applied(state: &State, command: &Command) -> Option<State> {
     Some(after)
 }
 
-/// Scaling removes the last slots, and a failed update has broken the first ones.
+/// Scaling removes the last slots, and an update begins with the first ones.
 fn check_working_replicas_stay(state: &State, command: &Command) -> Result<(), Failure> {
     let services: Vec<(&ServiceKey, &Service)> = match command {
         Command::Scale { replicas } => {
@@ -128,7 +129,9 @@ fn check_working_replicas_stay(state: &State, command: &Command) -> Result<(), F
         _ => return Ok(()),
     };
     let after = LazyCell::new(|| applied(state, command));
-    for (key, service) in services.into_iter().filter(|(_, service)| service.rollout.has_failed()) {
+    for (key, service) in
+        services.into_iter().filter(|(_, service)| service.rollout.has_failed() || service.rollout.is_unfinished())
+    {
         // A new version may mend the first slots.
         let scaled =
             after.as_ref().and_then(|after| after.services.get(key)).filter(|new| new.version == service.version);
@@ -140,6 +143,13 @@ fn check_working_replicas_stay(state: &State, command: &Command) -> Result<(), F
             task.is_active() && task.status.ready && (task.status.restarts == 0 || !is_current(service, task))
         };
         if state.tasks_of(key).filter(works).map(|task| task.slot).min() > Some(Slot::Replica(count)) {
+            if !service.rollout.has_failed() {
+                let message = format!(
+                    "cannot scale `{key}` to {count} yet: only replicas that its update has not made ready would be left"
+                );
+                return Err(Failure::new(ErrorCode::Conflict, message)
+                    .with_hint(format!("wait for it: `stack rollout status {} --wait`", key.stack)));
+            }
             let message = format!(
                 "cannot scale `{key}` to {count}: only the replicas that its failed update has broken would be left"
             );
@@ -220,7 +230,7 @@ fn check_handovers(state: &State, command: &Command) -> Result<(), Failure> {
         return Ok(());
     }
     let Some(after) = applied(state, command) else { return Ok(()) };
-    if let Some(conflict) = conflicts::find(state, &after, &spec.name) {
+    if let Some(conflict) = copy_conflicts::find(state, &after, &spec.name) {
         return Err(Failure::new(ErrorCode::Conflict, conflict.message).with_hint(conflict.hint));
     }
     let blocked = writers::blocked_handover(&after, &spec.name).filter(|_| !all_stay);

@@ -11,11 +11,10 @@ use stack_api::{ErrorCode, routes};
 use stack_certificates::x509;
 use stack_model::ingress::{self, IngressRoute, Tls};
 use stack_model::{Content, Contents, FileKind, Milliseconds, ServiceName, StackName, StackSpec, Timestamp};
+use stack_planner::State;
 use stack_planner::ingress::secrets::last_external_name;
 use stack_planner::ingress::{are_ports_published, join_pem};
-use stack_planner::{Command, State};
 
-use super::route_changes::{PortChange, port_changes};
 use super::{Context, Failure};
 use crate::control::proxies;
 
@@ -206,28 +205,6 @@ pub(super) async fn preflight(context: &Context, state: &State, spec: &StackSpec
     };
     Err(Failure::new(ErrorCode::Conflict, format!("the ingress cannot start on {node}: {problem}"))
         .with_hint(PROXY_REMEDY))
-}
-
-/// Rejects a new port of a route if the tasks stay, and all of them refuse it.
-pub(super) async fn probe_new_ports(context: &Context, command: &Command) -> Result<(), Failure> {
-    let (Command::PutStack { spec, .. } | Command::Release { spec, .. } | Command::EditStack { spec, .. }) = command
-    else {
-        return Ok(());
-    };
-    let state = &context.store.state();
-    for PortChange { service, old, port } in port_changes(state, spec, || super::admission::applied(state, command)) {
-        let request = ProxyRequest { preflight: false, probe: Some(old.upstream(&service)), port: Some(port) };
-        let statuses = proxies::ask_all::<ProxyStatus>(&context.store, state, routes::HOST_INGRESS, &request).await;
-        let results =
-            statuses.into_iter().flat_map(|(_, status)| status).flat_map(|status| status.accepts.into_values());
-        if results.max() == Some(false) {
-            let message =
-                format!("this would break {}: no task of {service} accepts connections on port {port}", old.url());
-            return Err(Failure::new(ErrorCode::Conflict, message)
-                .with_hint("correct `port`, or deploy it with a version that listens there"));
-        }
-    }
-    Ok(())
 }
 
 const PROXY_REMEDY: &str =

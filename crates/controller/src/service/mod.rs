@@ -52,6 +52,7 @@ mod restored_routes;
 mod restored_stacks;
 pub mod roles;
 mod route_changes;
+mod route_ports;
 mod second_writers;
 pub mod secrets;
 pub mod session;
@@ -231,7 +232,7 @@ impl Context {
 
     async fn propose_with_origin(&self, command: Command, origin: Option<&Origin>) -> Result<Applied, Failure> {
         self.check(&self.store.state(), &command)?;
-        Box::pin(ingress_checks::probe_new_ports(self, &command)).await?;
+        Box::pin(route_ports::check(self, &command)).await?;
         // Agent requests are idempotent and retried by the agent. Giving them ids would evict user requests from the
         // deduplication table.
         if self.route.caller == Caller::Node && !matches!(command, Command::RemoveNode { .. }) {

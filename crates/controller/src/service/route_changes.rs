@@ -31,30 +31,6 @@ pub(super) fn check(state: &State, spec: &StackSpec, apply: impl FnOnce() -> Opt
     ))
 }
 
-/// A working route that gets another port of the same tasks. No rollout would hold that change back.
-pub(super) struct PortChange<'a> {
-    pub(super) service: ServiceKey,
-    pub(super) old: &'a IngressRoute,
-    pub(super) port: u16,
-}
-
-pub(super) fn port_changes<'a>(
-    state: &'a State,
-    spec: &StackSpec,
-    apply: impl FnOnce() -> Option<State>,
-) -> Vec<PortChange<'a>> {
-    let after = LazyCell::new(apply);
-    let routes = spec.services.iter().flat_map(|(name, new)| new.ingress.iter().map(move |route| (name, route)));
-    let changes = routes.filter_map(|(name, new)| {
-        let service = ServiceKey { stack: spec.name.clone(), service: name.clone() };
-        let old = serving_route(state.services.get(&service)?.spec.ingress.iter(), &new.host, &new.path)?;
-        let port = new.port.filter(|port| old.port.is_some_and(|old| old != *port))?;
-        let works = !state.alerts.refusing_upstreams.contains_key(&old.upstream(&service));
-        (works && keeps_tasks(state, after.as_ref()?, &service)).then_some(PortChange { service, old, port })
-    });
-    changes.collect()
-}
-
 fn keeps_tasks(state: &State, after: &State, key: &ServiceKey) -> bool {
     let Some(new) = after.services.get(key) else { return true };
     state.services.get(key).is_some_and(|present| {

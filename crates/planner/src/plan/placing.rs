@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use stack_model::{Availability, Node, NodeId, Phase, ServiceKey, Slot, Task};
+use stack_model::{Availability, Node, NodeId, Phase, ServiceKey, Slot, Task, TaskId};
 
 use crate::command::NewTask;
 use crate::plan::Ids;
@@ -11,7 +11,7 @@ use crate::schedule::{Hints, Scheduler, TaskRequest, affinity, is_full, matches_
 use crate::state::{Service, State};
 use crate::volumes::groups::{self, Member};
 use crate::volumes::location::{self, Hold};
-use crate::volumes::{self, claims, moves, reconciliation, writers};
+use crate::volumes::{self, claims, first_writes, moves, reconciliation, writers};
 use crate::{names, rollout};
 
 /// The replacement for a task.
@@ -32,6 +32,8 @@ pub(crate) struct Placing<'a, 'b, 'c> {
     /// The cached reason why no node can take another task. Later placements only consume more resources, so it stays
     /// valid for this plan.
     pub(crate) no_fit_reason: Option<String>,
+    /// Tasks that must stop before a slot of this service can start. See [`first_writes`].
+    pub(crate) stops: Vec<TaskId>,
 }
 
 impl<'a> Placing<'a, '_, '_> {
@@ -105,6 +107,8 @@ impl<'a> Placing<'a, '_, '_> {
             });
         }
         if let Some((peer, node)) = self.node_of_group(&group, slot) {
+            let resumes = writers::has_begun_handover(state, (self.key, self.service), slot, node);
+            let desired = TaskRequest { resumes, ..desired };
             return self.scheduler.choose(state, desired, only(node)).map_err(|reason| {
                 let shares = |problem| {
                     format!("it shares storage with `{peer}` on {}, which {problem}", names::node_name(state, node))
@@ -219,7 +223,7 @@ impl<'a> Placing<'a, '_, '_> {
             surge: false,
             resumes: self.state.nodes.get(&node).is_some_and(|node| node.availability != Availability::Active),
             resources,
-            awaited_ports: listeners::awaited_ports(self.state, (self.key, self.service), node, instead_of.is_some()),
+            awaited_ports: listeners::awaited_ports(self.state, (self.key, self.service), node, instead_of),
             copies: claims::choose(self.state, (self.key, self.service), slot, node),
         }
     }
@@ -242,7 +246,9 @@ impl<'a> Placing<'a, '_, '_> {
             return Err(reason.clone());
         }
         match self.choose(slot, avoid, None) {
-            Ok(node) => match writers::handover(self.state, (self.key, self.service), slot, node) {
+            Ok(node) => match writers::handover(self.state, (self.key, self.service), slot, node)
+                .or_else(|| self.end_writers(slot, node))
+            {
                 Some(reason) => Err(reason),
                 None => Ok(self.place(slot, node, None)),
             },
@@ -253,6 +259,23 @@ impl<'a> Placing<'a, '_, '_> {
                 Err(reason)
             }
         }
+    }
+
+    fn possible_writers(&self, slot: Slot, node: NodeId) -> Vec<&'a Task> {
+        first_writes::possible_writers(self.state, self.scheduler, (self.key, self.service), (slot, node))
+    }
+
+    /// Returns why the slot waits. A job that is stopped would run again.
+    fn end_writers(&mut self, slot: Slot, node: NodeId) -> Option<String> {
+        let (state, writers) = (self.state, self.possible_writers(slot, node));
+        let is_working_job = |task: &Task| {
+            task.status.restarts == 0 && state.services.get(&task.service).is_some_and(|one| one.spec.mode.is_job())
+        };
+        self.stops.extend(writers.iter().filter(|task| task.is_active() && !is_working_job(task)).map(|task| task.id));
+        Some(format!(
+            "waiting until {} has ended: it can still write to a relative mount",
+            names::located(state, writers.first()?)
+        ))
     }
 
     /// Schedules the replacement for a task. With `stop-first`, or with `start-first` if no node has room for both, the
@@ -290,7 +313,7 @@ impl<'a> Placing<'a, '_, '_> {
         if let Some(reason) = writers::stalled_handover(self.state, (self.key, self.service), old.slot, node) {
             return Err(reason);
         }
-        if !rollout::prepares(self.state, node) {
+        if !rollout::prepares(self.state, node) || !self.possible_writers(old.slot, node).is_empty() {
             return Ok(Successor::AfterStop);
         }
         Ok(Successor::Start(self.place(old.slot, node, Some(old))))

@@ -78,7 +78,7 @@ impl<'a, 'p> ServicePlan<'a, 'p> {
         for reason in needs.awaits_data.into_iter().map(|(_slot, reason)| reason).chain(held).chain(handovers) {
             self.pending(1, reason);
         }
-        let mut placing = Placing { state, key, service, ids, scheduler, no_fit_reason: None };
+        let mut placing = Placing { state, key, service, ids, scheduler, no_fit_reason: None, stops: Vec::new() };
         unplaceable += self.fill(&mut placing, needs.starts, needs.room.unwrap_or(usize::MAX), is_frozen);
         if let Some(slot) = needs.fits_nowhere.filter(|_| self.unplaced.is_none())
             && let Err(reason) = placing.select(service).choose(slot, &[], None)
@@ -103,6 +103,7 @@ impl<'a, 'p> ServicePlan<'a, 'p> {
             rebalance::plan(placing.select(service), is_settled, now, self.plan);
         }
         let changes = &mut self.plan.changes;
+        changes.extend(placing.stops.into_iter().map(|stop| Change::StopTask { stop }));
         changes.extend(needs.forgets.into_iter().map(|task| Change::ForgetTask { task }));
         if self.unplaced != service.unplaced {
             changes.push(Change::SetUnplaced { service: key.clone(), unplaced: self.unplaced });

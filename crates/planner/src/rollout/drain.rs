@@ -80,7 +80,13 @@ pub fn move_blocker(state: &State, moving: &VolumeMove) -> Option<String> {
         }
         let is_ahead = |other: VolumeMove| other.transfer != Transfer::PreCopy || other.generation < moving.generation;
         let ahead = state.tasks_of(key).find(|other| other.is_active() && move_of(state, other).is_some_and(is_ahead));
-        let slot = ahead.map(|other| other.slot).or_else(|| Some(blocker(state, key, service)?.slot))?;
+        let awaits_move = |slot: &Slot| {
+            let theirs = location::bound(state, key, service, *slot)
+                .and_then(|anchor| state.volumes.get(anchor.name.as_ref())?.moving());
+            theirs.is_some_and(|theirs| theirs.generation == moving.generation)
+        };
+        let unavailable = || Some(blocker(state, key, service)?.slot).filter(|slot| !awaits_move(slot));
+        let slot = ahead.map(|other| other.slot).or_else(unavailable)?;
         Some(format!("waits until {key}.{slot} is available"))
     })
 }

@@ -1,11 +1,11 @@
-//! Pure. While an older version serves a route, a new task is ready only once it accepts connections on the route's port.
+//! Pure. While another task serves a route, a new task is ready only once it accepts connections on the route's port.
 
 use std::collections::BTreeSet;
 
 use stack_model::node::PROTOCOL_0_4;
 use stack_model::{NodeId, Task};
 
-use super::{is_current, policy};
+use super::policy;
 use crate::state::{Service, State};
 use crate::volumes::groups::Member;
 
@@ -14,7 +14,7 @@ pub(crate) fn awaited_ports(
     state: &State,
     (key, service): Member<'_>,
     node: NodeId,
-    stops_first: bool,
+    stopped: Option<&Task>,
 ) -> BTreeSet<u16> {
     let is_newest = state.services.get(key).is_some_and(|newest| newest.version == service.version);
     let Some(routed) = state.ingress.services.get(key).filter(|_| is_newest && state.supports(node, PROTOCOL_0_4))
@@ -23,12 +23,10 @@ pub(crate) fn awaited_ports(
     };
     let serves = |task: &&Task| task.is_active() && task.status.ready && state.is_up(task.node);
     let batch = usize::try_from(policy(service).parallelism).ok().filter(|batch| *batch > 0).unwrap_or(usize::MAX);
-    let serving = || state.tasks_of(key).filter(serves);
-    let is_served = service.rollout.stable().is_some()
-        && serving().any(|task| !is_current(service, task))
-        && (!stops_first || serving().nth(batch).is_some());
+    let stops_first = stopped.is_some_and(|task| serves(&task));
+    let is_served = state.tasks_of(key).filter(serves).nth(if stops_first { batch } else { 0 }).is_some();
     let routes = service.spec.ingress.iter().filter(|route| {
-        let giver = routed.predecessor(route).map(|old| &old.service).filter(|giver| *giver != key && !stops_first);
+        let giver = routed.predecessor(route).map(|old| &old.service).filter(|giver| *giver != key);
         (is_served || giver.is_some_and(|giver| state.tasks_of(giver).any(|task| serves(&task))))
             && !state.alerts.refusing_upstreams.contains_key(&route.upstream(key))
     });

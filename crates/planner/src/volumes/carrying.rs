@@ -3,14 +3,14 @@
 use std::collections::BTreeSet;
 
 use stack_model::node::PROTOCOL_0_4;
-use stack_model::{Availability, Milliseconds, Node, NodeId, Slot, Task, Timestamp};
+use stack_model::{Availability, Milliseconds, Node, NodeId, Slot, Timestamp};
 
+use super::first_writes::is_late;
 use super::groups::{self, Member};
 use super::location::{self, Anchor, Hold};
 use super::mounts::{Access, accesses, services, versions};
 use super::{anonymous, apart, copies};
 use crate::names::node_name;
-use crate::partners;
 use crate::rejected::Rejected;
 use crate::schedule::{self, Hints, Scheduler, TaskRequest};
 use crate::state::State;
@@ -324,19 +324,6 @@ pub(crate) enum Carriage {
     Failed(Timestamp, String),
 }
 
-/// Whether the slot's task may have stopped for another node before its first write to a relative mount was known, as with a dump at shutdown.
-fn is_late(state: &State, (key, _): Member<'_>, slot: Slot, anchor: &Anchor<'_>) -> bool {
-    let is_first_write = |task: &Task| {
-        task.status.written_volumes.contains(anchor.name.as_ref())
-            && task.claim.as_ref().is_none_or(|claim| !claim.expected.contains_key(anchor.name.as_ref()))
-    };
-    let last =
-        state.tasks_in(key, slot).filter(|task| task.status.container.is_some()).max_by_key(|task| task.revision);
-    last.is_some_and(|task| {
-        !task.is_active() && state.is_up(task.node) && partners::with_sidecars(state, task).any(is_first_write)
-    })
-}
-
 /// `None` if the slot is held by other data, or no node can take it.
 pub(crate) fn carriage(
     state: &State,
@@ -382,6 +369,9 @@ pub(crate) fn carriage(
         load = Some(Load { volumes, slots: vec![(member, slot)] }).filter(|_| !is_apart)?;
     }
     let to = target(state, scheduler, &load, lead.node, only).ok().filter(|to| state.supports(*to, PROTOCOL_0_4))?;
+    if scope == Scope::All && obstacle(state, &load, lead.node, to).is_some() {
+        return None;
+    }
     let planned = GroupMove { volumes: load.volumes, from: lead.node, to };
     moves::check(state, &lead.name, &planned).ok().map(|()| Carriage::Begin(planned))
 }

@@ -316,17 +316,6 @@ pub fn only_on(state: &State, node: NodeId) -> impl Iterator<Item = &str> {
     names(state).into_iter().filter(is_there).filter(move |name| irreplaceable(state, name).contains(&node))
 }
 
-/// The volumes whose own host is down or has lost them, and whose newest standby copy is on a node.
-pub fn last_standbys_on(state: &State, node: NodeId) -> impl Iterator<Item = &str> {
-    let is_last = move |name: &&str| {
-        let has_it = |home: &NodeId| !inventory::is_lost(state, name, *home);
-        standby::newest(state, name).is_some_and(|found| found.node == node)
-            && !current_nodes(state, name).iter().any(has_it)
-    };
-    let copies = state.standbys.get(&node).into_iter().flat_map(|copies| copies.values());
-    copies.flat_map(|copy| copy.volumes.keys()).map(String::as_str).filter(is_last)
-}
-
 /// A standby copy that its host has set aside, because its volume was lost or replaced. It may have data that no other copy has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FormerStandby<'a> {
@@ -371,14 +360,6 @@ pub fn inherited_by_global(state: &State, node: NodeId) -> impl Iterator<Item = 
             deployed_users(state, name).into_iter().find(|(_, service, _)| service.spec.mode.slots().is_none())?;
         Some((name.as_str(), key))
     })
-}
-
-/// The directories on a node's own disk that tasks have written to.
-pub fn host_paths_on(state: &State, node: NodeId) -> impl Iterator<Item = &str> {
-    let is_there = move |volume: &Volume| {
-        volume.kind == (VolumeKind::HostPath { is_local: true }) && volume.copies().any(|copy| copy.node == node)
-    };
-    state.volumes.iter().filter(move |(_, volume)| is_there(volume)).map(|(path, _)| path.as_str())
 }
 
 /// The named volumes that services of a stack have used, and that no service mounts now.

@@ -11,7 +11,7 @@ use crate::schedule::matches_constraints;
 use crate::state::{Service, State};
 
 /// A service of a group. Its sidecars are part of it.
-pub(crate) type Member<'a> = (&'a ServiceKey, &'a Service);
+pub type Member<'a> = (&'a ServiceKey, &'a Service);
 
 const FIRST: Slot = Slot::Replica(1);
 
@@ -72,11 +72,13 @@ fn are_held_together(state: &State, one: Member<'_>, other: Member<'_>) -> bool 
     shared(state, one.1).any(is_common) && is_held(one) && is_held(other)
 }
 
-pub(super) fn is_deployed(service: &Service) -> bool {
+#[must_use]
+pub fn is_deployed(service: &Service) -> bool {
     !service.removing && !service.is_sidecar() && service.spec.mode.slots().is_some()
 }
 
-pub(super) fn avoid_each_other(one: Member<'_>, other: Member<'_>) -> bool {
+#[must_use]
+pub fn avoid_each_other(one: Member<'_>, other: Member<'_>) -> bool {
     let avoids = |service: &Service, key: &ServiceKey| service.spec.placement.anti_affinity.contains(&key.service);
     one.0.stack == other.0.stack && (avoids(one.1, other.0) || avoids(other.1, one.0))
 }
@@ -106,7 +108,8 @@ fn is_scattered(state: &State, (key, service): Member<'_>) -> bool {
     !is_alone(service) && (shared(state, service).any(is_on_several) || state.services_of(&key.stack).any(is_apart))
 }
 
-pub(super) fn can_run(state: &State, service: &Service) -> bool {
+#[must_use]
+pub fn can_run(state: &State, service: &Service) -> bool {
     state.nodes.values().any(|node| matches_constraints(node, &service.spec))
 }
 

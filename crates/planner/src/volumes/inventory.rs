@@ -215,14 +215,22 @@ pub(crate) fn take_report(state: &mut State, report: &Report) -> Vec<String> {
     unused.chain(&inventory.removed).filter(is_recorded).cloned().collect()
 }
 
+/// Whether the target of a failed move has this copy from elsewhere, so that the cleanup spares it.
+pub(super) fn is_of_target(state: &State, name: &str, node: NodeId, copy: &VolumeIdentity) -> bool {
+    let sent = state.volumes.get(name).and_then(|volume| volume.sent_to(node));
+    sent.zip(copy.id.as_ref()).is_some_and(|(sent, id)| !sent.contains(id) && state.supports(node, PROTOCOL_0_4))
+}
+
 pub(super) fn store(state: &mut State, node: NodeId, inventory: &Inventory) {
     let before = state.inventories.get(&node).cloned().unwrap_or_default();
     let mut copies = OrdMap::new();
     for (name, identity) in &inventory.volumes {
         let mut copy = ReportedCopy::new(state, (node, inventory), name, identity);
         let volume = state.volumes.get(name);
-        let is_left_by_move =
-            volume.and_then(|volume| volume.outdated_on(node)).is_some_and(|until| copy.identity.generation <= until);
+        let is_left_by_move = !is_of_target(state, name, node, identity)
+            && volume
+                .and_then(|volume| volume.outdated_on(node))
+                .is_some_and(|until| copy.identity.generation <= until);
         copy.outdated =
             is_left_by_move || before.get(name).is_some_and(|old| old.outdated && old.identity == copy.identity);
         let known = volume.filter(|volume| volume.is_on(node)).map(|volume| volume.expected(node));

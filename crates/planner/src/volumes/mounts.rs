@@ -109,12 +109,12 @@ pub(crate) fn is_sole_writer(state: &State, service: &Service, task: &Task) -> b
 
 /// One mount of a named volume on the node's disk, or of a host path that is not a system path.
 #[derive(Debug, Clone)]
-pub(crate) struct Access<'a> {
+pub struct Access<'a> {
     /// The full name of the volume, or the path.
-    pub(crate) name: Cow<'a, str>,
+    pub name: Cow<'a, str>,
     /// `None` for a path.
-    pub(crate) volume: Option<&'a VolumeSpec>,
-    pub(crate) writes: bool,
+    pub volume: Option<&'a VolumeSpec>,
+    pub writes: bool,
 }
 
 impl Access<'_> {
@@ -134,7 +134,7 @@ impl Access<'_> {
 }
 
 /// The mounts of a task and its sidecars that can have data.
-pub(crate) fn accesses(spec: &TaskSpec, slot: Slot) -> impl Iterator<Item = Access<'_>> {
+pub fn accesses(spec: &TaskSpec, slot: Slot) -> impl Iterator<Item = Access<'_>> {
     spec.with_sidecars().flat_map(move |spec| {
         spec.container.mounts.iter().filter_map(move |mount| {
             let (name, volume) = match &mount.source {

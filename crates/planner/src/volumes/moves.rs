@@ -314,8 +314,9 @@ pub(crate) fn change(state: &mut State, name: &str, change: VolumeChange) -> Res
         VolumeChange::Clean { node, generation } => {
             let is_cleaned = unmark(state, name, (node, generation), &CopyState::Outdated);
             // Until the host's next report, the copy would look like one that its service has left behind.
-            let is_gone =
-                inventory::reported(state, name, node).is_some_and(|copy| copy.identity.generation <= generation);
+            let is_gone = inventory::reported(state, name, node).is_some_and(|copy| {
+                copy.identity.generation <= generation && !inventory::is_of_target(state, name, node, &copy.identity)
+            });
             if is_cleaned && is_gone && state.controllers_support(PROTOCOL_0_4) {
                 state.inventories.get_mut(&node).map(|copies| copies.remove(name));
             }

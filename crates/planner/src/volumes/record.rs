@@ -377,6 +377,14 @@ impl Volume {
         self.marked(&CopyState::Outdated).find(|(other, _)| *other == node).map(|(_, generation)| generation)
     }
 
+    /// For the target of a failed move: the ids of the copies that it can have received. Any other is that node's own data.
+    #[must_use]
+    pub fn sent_to(&self, node: NodeId) -> Option<Vec<String>> {
+        let target = self.moving().map(|moving| moving.to).or(self.failed.as_ref().map(|failed| failed.to));
+        let sources = (target == Some(node)).then(|| self.nodes())?.into_iter().filter(|source| *source != node);
+        sources.map(|source| self.expected(source).id).collect()
+    }
+
     /// Records a node's data up to a generation as outdated, or as superseded.
     pub(crate) fn mark(&mut self, node: NodeId, generation: u64, state: CopyState) {
         self.unmark(node, &state);

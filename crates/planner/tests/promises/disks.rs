@@ -21,6 +21,8 @@ pub struct Copy {
 pub struct Hosts {
     pub cluster: Cluster,
     pub copies: BTreeMap<(NodeId, String), Copy>,
+    /// The services whose tasks write a row when they stop, and never before.
+    pub late_writers: Option<&'static [&'static str]>,
     /// For ids and rows.
     counter: u32,
 }
@@ -35,7 +37,7 @@ pub fn mounts(task: &Task) -> impl Iterator<Item = (String, bool)> {
 
 impl Hosts {
     pub fn new(count: u64) -> Self {
-        Self { cluster: Cluster::of_nodes(count), copies: BTreeMap::new(), counter: 0 }
+        Self { cluster: Cluster::of_nodes(count), copies: BTreeMap::new(), late_writers: None, counter: 0 }
     }
 
     pub fn running(&self) -> Vec<Task> {
@@ -46,6 +48,9 @@ impl Hosts {
     /// Runs until nothing more happens. Then each task writes a row.
     pub fn settle(&mut self) {
         self.run();
+        if self.late_writers.is_some() {
+            return;
+        }
         for task in self.running() {
             for (name, _) in mounts(&task).filter(|(_, writes)| *writes) {
                 self.counter += 1;
@@ -59,12 +64,34 @@ impl Hosts {
         for _ in 0..300 {
             let wake_at = self.cluster.decide().wake_at;
             self.running().iter().for_each(|task| self.mount(task));
-            if !(self.report() || self.cluster.follow_assignments() || self.advance_move()) {
+            if !(self.report() || self.end_one() || self.cluster.follow_assignments() || self.advance_move()) {
                 let Some(time) = wake_at else { return };
                 self.cluster.now = time.max(self.cluster.now);
             }
         }
         panic!("the cluster does not come to rest")
+    }
+
+    /// Ends one task at a time, and late writers last, so that the leader acts in between.
+    fn end_one(&mut self) -> bool {
+        let Some(writers) = self.late_writers else { return false };
+        let saves = |task: &Task| writers.contains(&task.service.service.as_str());
+        let stopping = self.cluster.state.tasks.values().filter(|task| !task.is_active() && task.holds_its_node());
+        let Some(task) = stopping.min_by_key(|task| saves(task)).cloned() else { return false };
+        let mut written = BTreeSet::new();
+        for (name, writes) in mounts(&task).filter(|_| task.status.phase == Phase::Running) {
+            let copy = self.copies.get_mut(&(task.node, name.clone())).expect("a mounted volume");
+            if writes && saves(&task) {
+                self.counter += 1;
+                copy.rows.insert(self.counter);
+                copy.identity.generation = copy.identity.generation.max(1);
+            }
+            written.extend((!copy.rows.is_empty()).then_some(name));
+        }
+        self.cluster.say(task.id, |status| {
+            (status.phase, status.ready, status.written_volumes) = (Phase::Complete, false, written)
+        });
+        true
     }
 
     fn mount(&mut self, task: &Task) {
@@ -134,7 +161,8 @@ impl Hosts {
             VolumeStep::Copy(moving) => {
                 let mut copy = self.copies[&(moving.from, name.clone())].clone();
                 copy.identity.generation = moving.generation;
-                self.copies.insert((moving.to, name.clone()), copy);
+                let replaced = self.copies.insert((moving.to, name.clone()), copy);
+                assert!(self.late_writers.is_none() || replaced.is_none(), "a task has begun on the target");
                 VolumeChange::Arrive { generation: moving.generation }
             }
             VolumeStep::Clean { node, generation } => {

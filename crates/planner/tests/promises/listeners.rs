@@ -64,3 +64,26 @@ fn a_corrected_port_replaces_the_task_that_awaits_the_wrong_one() {
     assert!(cluster.all_run("app/web", "2") && cluster.status("app/web").converged);
     assert_eq!(cluster.active("app/web")[0].awaited_ports, [80].into());
 }
+
+#[test]
+fn a_second_release_does_not_replace_the_last_working_task() {
+    let web = service("web").replicas(2);
+    let (mut cluster, first) = updated("web", &web);
+    while cluster.state.tasks[&first.id].held {
+        cluster.follow_assignments();
+        cluster.decide();
+    }
+    cluster.say(first.id, |status| (status.phase, status.ready) = (Phase::Running, false));
+    cluster.deploy(site("web", &web, "3", 82));
+    cluster.decide();
+    let second = cluster.active("app/web").into_iter().max_by_key(|task| task.revision).unwrap();
+    assert_eq!((second.slot, second.awaited_ports), (first.slot, [82].into()));
+}
+
+#[test]
+fn a_task_of_the_same_version_awaits_its_port_too() {
+    let mut cluster = deployed(2, site("web", &service("web"), "1", 80));
+    cluster.scale("app/web", 2);
+    cluster.decide();
+    assert!(cluster.active("app/web").iter().any(|task| task.awaited_ports.contains(&80)));
+}

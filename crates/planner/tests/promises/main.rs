@@ -18,6 +18,7 @@ mod edits;
 mod encryption;
 mod events;
 mod files;
+mod first_writes;
 mod full_disks;
 mod gates;
 mod groups;

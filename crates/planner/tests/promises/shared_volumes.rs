@@ -2,12 +2,13 @@
 
 use proptest::prelude::*;
 use proptest::sample::select;
+use stack_impact::copy_conflicts;
 use stack_model::lifecycle::Dependency;
 use stack_model::spec::VolumeSpec;
 use stack_model::{Readiness, StackSpec};
 use stack_planner::Command;
 use stack_planner::volumes::moves::{GroupMove, Transfer, VolumeChange};
-use stack_planner::volumes::{carrying, conflicts, copies, inventory, writers};
+use stack_planner::volumes::{carrying, copies, inventory, writers};
 use stack_testkit::cluster::{Cluster, node};
 use stack_testkit::specs::key;
 
@@ -300,7 +301,7 @@ fn a_drain_does_not_move_the_copy_of_another_host() {
 fn conflict(before: &Cluster, spec: StackSpec) -> Option<String> {
     let (mut after, stack) = (before.clone(), spec.name.clone());
     after.deploy(spec);
-    conflicts::find(&before.state, &after.state, &stack).map(|conflict| conflict.message)
+    copy_conflicts::find(&before.state, &after.state, &stack).map(|conflict| conflict.message)
 }
 
 #[test]

@@ -238,8 +238,11 @@ fn a_change_that_breaks_or_opens_a_route_is_not_silent() {
     assert!(code == Some(1) && output.contains("`web` would serve http://shop.test/admin without `allow`"), "{output}");
     assert!(curl(&cluster, "node2", &["http://shop.test/admin"]).starts_with("403"));
 
-    let (code, output) = run(&[], &file(8089, protected));
-    assert!(code == Some(1) && output.contains("this would break http://shop.test/"), "{output}");
+    let moved = file(8080, "{host: shop.test, path: /api, port: 80, tls: none}");
+    for (flags, file) in [(&[][..], file(8089, protected)), (&["--force"], file(8089, protected)), (&[], moved)] {
+        let (code, output) = run(flags, &file);
+        assert!(code == Some(1) && output.contains("this would break http://shop.test/"), "{output}");
+    }
     let renamed = file(8089, protected).replace("shop.test, port", "new.test, port");
     let (code, output) = run(&["--timeout", "25s"], &renamed);
     assert!(code == Some(4) && output.contains("no task of shop/web:8089 accepts connections"), "{output}");
@@ -368,7 +371,7 @@ fn the_old_task_serves_until_the_new_one_listens() {
     let cluster = cluster(1, 1, &[]);
     let file = |version, port: u16| {
         let route = format!("{{host: shop.test, port: {port}, tls: none}}");
-        shop(version, "{update_config: {order: start-first, monitor: 0s}}", &[&route], "")
+        shop(version, "{replicas: 2, update_config: {monitor: 0s}}", &[&route], "")
     };
     deploy_ok(&cluster, &file("1", 8080));
     cluster.stack_ok(&["deploy", "--detach", &cluster.file("shop.yml", &file("2", 8089))]);
@@ -377,6 +380,7 @@ fn the_old_task_serves_until_the_new_one_listens() {
         tasks.contains("does not accept connections on port 8089").then_some(()).ok_or(tasks)
     });
     assert_eq!(curl(&cluster, "node1", &["http://shop.test/"]), "1");
+    assert!(text(&cluster.stack(&["scale", "shop/web=1"])).contains("cannot scale"));
     deploy_ok(&cluster, &file("2", 8080));
     assert_eq!(curl(&cluster, "node1", &["http://shop.test/"]), "2");
     cluster.down();

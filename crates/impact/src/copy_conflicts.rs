@@ -3,12 +3,10 @@
 use std::collections::BTreeSet;
 
 use stack_model::{NodeId, ServiceKey, Slot, StackName};
-
-use super::apart::own_copy;
-use super::groups::{Member, avoid_each_other, can_run, is_deployed};
-use super::mounts::accesses;
-use crate::schedule::matches_constraints;
-use crate::state::State;
+use stack_planner::volumes::accesses;
+use stack_planner::volumes::apart::own_copy;
+use stack_planner::volumes::groups::{Member, avoid_each_other, can_run, is_deployed};
+use stack_planner::{State, matches_constraints};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Conflict {

@@ -1,0 +1,82 @@
+//! Rejects a change that sends a working URL to a closed port of running tasks. No rollout would hold it back.
+
+use std::cell::LazyCell;
+use std::net::SocketAddr;
+
+use futures::future::join_all;
+use stack_api::ingress::{ProxyRequest, ProxyStatus};
+use stack_api::{ErrorCode, routes};
+use stack_model::ingress::{IngressRoute, serving_route};
+use stack_model::node::PROTOCOL_0_4;
+use stack_model::{Node, ServiceKey, Task};
+use stack_planner::volumes::reconciliation::is_same_spec;
+use stack_planner::{Command, State};
+
+use super::{Context, Failure, admission};
+use crate::control::proxies;
+
+/// For each route.
+const MAX_PROBES: usize = 3;
+
+/// The tasks that a route would reach at once.
+struct Target<'a> {
+    route: &'a IngressRoute,
+    service: ServiceKey,
+    tasks: Vec<(&'a Node, SocketAddr)>,
+}
+
+/// Pure. The working URLs that get another service or port.
+fn new_targets<'a>(state: &'a State, command: &'a Command) -> Vec<Target<'a>> {
+    let (Command::PutStack { spec, .. } | Command::Release { spec, .. } | Command::EditStack { spec, .. }) = command
+    else {
+        return Vec::new();
+    };
+    let after = LazyCell::new(|| admission::applied(state, command));
+    let present: Vec<_> = state.ingress.routes().filter(|(key, ..)| key.stack == spec.name).collect();
+    let routes = spec.services.iter().flat_map(|(name, new)| new.ingress.iter().map(move |route| (name, route)));
+    let targets = routes.filter_map(|(name, route)| {
+        let (service, port) = (ServiceKey { stack: spec.name.clone(), service: name.clone() }, route.port?);
+        let same = present.iter().map(|one| one.2).find(|old| old.has_same_address(route));
+        let old = same.or_else(|| serving_route(present.iter().map(|one| one.2), &route.host, &route.path))?;
+        let upstream = old.upstream(present.iter().find(|one| one.2 == old)?.0);
+        if upstream == route.upstream(&service) || state.alerts.refusing_upstreams.contains_key(&upstream) {
+            return None;
+        }
+        let version = &after.as_ref()?.services.get(&service)?.task_spec;
+        let stays = |task: &&Task| task.is_active() && task.status.ready && is_same_spec(&task.spec, version);
+        let tasks = state.tasks_of(&service).filter(stays).filter_map(|task| {
+            let node = state
+                .nodes
+                .get(&task.node)
+                .filter(|node| state.is_up(node.id) && state.supports(node.id, PROTOCOL_0_4))?;
+            let is_internal = |name: &String| state.networks.get(name).is_some_and(|network| network.spec.internal);
+            let (_, addresses) = task.addresses.iter().min_by_key(|(name, _)| is_internal(name))?;
+            Some((node, SocketAddr::new(*addresses.first()?, port)))
+        });
+        Some(Target { route, tasks: tasks.take(MAX_PROBES).collect(), service })
+    });
+    targets.collect()
+}
+
+async fn accepts(context: &Context, node: &Node, address: SocketAddr) -> Option<bool> {
+    let request = ProxyRequest { connect: Some(address), ..ProxyRequest::default() };
+    let status: ProxyStatus = proxies::ask(&context.store, node, routes::HOST_INGRESS, &request).await.ok()?;
+    status.accepts.get(&address.to_string()).copied()
+}
+
+pub(super) async fn check(context: &Context, command: &Command) -> Result<(), Failure> {
+    let state = context.store.state();
+    for Target { route, service, tasks } in new_targets(&state, command) {
+        let probes: Vec<_> = tasks.into_iter().map(|(node, address)| accepts(context, node, address)).collect();
+        if join_all(probes).await.into_iter().flatten().max() == Some(false) {
+            let message = format!(
+                "this would break {}: no task of {} accepts connections",
+                route.url(),
+                route.upstream(&service)
+            );
+            return Err(Failure::new(ErrorCode::Conflict, message)
+                .with_hint("correct `port`, or deploy it with a version that listens there"));
+        }
+    }
+    Ok(())
+}
