@@ -164,6 +164,7 @@ fn task_state(task: &TaskView) -> String {
         (Phase::Running, true, _) => "running".to_owned(),
         (Phase::Running, false, Some(Health::Starting)) => "running (starting)".to_owned(),
         (Phase::Running, false, Some(Health::Unhealthy)) => "running (unhealthy)".to_owned(),
+        (Phase::Running, false, _) if task.pid.is_some() && task.restarts == 0 => "running (starting)".to_owned(),
         (Phase::Running, false, _) => "restarting".to_owned(),
         (phase, _, _) => phase.to_string(),
     }

@@ -8,10 +8,12 @@ use stack_api::ingress::{ProxyRequest, ProxyStatus};
 use stack_api::{ErrorCode, routes};
 use stack_model::ingress::{IngressRoute, serving_route};
 use stack_model::node::PROTOCOL_0_4;
-use stack_model::{Node, ServiceKey, Task};
+use stack_model::{Node, ServiceKey, StackSpec, Task};
+use stack_planner::ingress::RoutedService;
 use stack_planner::volumes::reconciliation::is_same_spec;
 use stack_planner::{Command, State};
 
+use super::ingress_checks::routes_of;
 use super::{Context, Failure, admission};
 use crate::control::proxies;
 
@@ -25,6 +27,15 @@ struct Target<'a> {
     tasks: Vec<(&'a Node, SocketAddr)>,
 }
 
+/// Pure. Whether the visitors of an old route come to a new one, directly or by a redirect.
+fn leads_to(spec: &StackSpec, old: &IngressRoute, new: &IngressRoute) -> bool {
+    let serving =
+        |host: &str| serving_route(routes_of(spec).filter(|route| route.is_tcp() == old.is_tcp()), host, &old.path);
+    let first = serving(&old.host);
+    let redirected = first.and_then(|route| route.redirect.as_ref()?.split('/').nth(2));
+    redirected.map_or(first, serving) == Some(new)
+}
+
 /// Pure. The working URLs that get another service or port.
 fn new_targets<'a>(state: &'a State, command: &'a Command) -> Vec<Target<'a>> {
     let (Command::PutStack { spec, .. } | Command::Release { spec, .. } | Command::EditStack { spec, .. }) = command
@@ -36,12 +47,19 @@ fn new_targets<'a>(state: &'a State, command: &'a Command) -> Vec<Target<'a>> {
     let routes = spec.services.iter().flat_map(|(name, new)| new.ingress.iter().map(move |route| (name, route)));
     let targets = routes.filter_map(|(name, route)| {
         let (service, port) = (ServiceKey { stack: spec.name.clone(), service: name.clone() }, route.port?);
-        let same = present.iter().map(|one| one.2).find(|old| old.has_same_address(route));
-        let old = same.or_else(|| serving_route(present.iter().map(|one| one.2), &route.host, &route.path))?;
-        let upstream = old.upstream(present.iter().find(|one| one.2 == old)?.0);
-        if upstream == route.upstream(&service) || state.alerts.refusing_upstreams.contains_key(&upstream) {
-            return None;
-        }
+        let wider = serving_route(
+            present.iter().map(|one| one.2).filter(|old| old.is_tcp() == route.is_tcp()),
+            &route.host,
+            &route.path,
+        );
+        let is_affected = |&(key, routed, old): &(&ServiceKey, &RoutedService, &IngressRoute)| {
+            // In an unfinished release, the old tasks may not have got the present port yet.
+            (old.upstream(key) != route.upstream(&service) || routed.is_in_transition())
+                && old.port.is_some()
+                && !state.alerts.refusing_upstreams.contains_key(&old.upstream(key))
+                && (leads_to(spec, old, route) || wider == Some(old))
+        };
+        present.iter().any(is_affected).then_some(())?;
         let version = &after.as_ref()?.services.get(&service)?.task_spec;
         let stays = |task: &&Task| task.is_active() && task.status.ready && is_same_spec(&task.spec, version);
         let tasks = state.tasks_of(&service).filter(stays).filter_map(|task| {

@@ -25,7 +25,7 @@ pub(crate) fn awaited_ports(
     let batch = usize::try_from(policy(service).parallelism).ok().filter(|batch| *batch > 0).unwrap_or(usize::MAX);
     let stops_first = stopped.is_some_and(|task| serves(&task));
     let is_served = state.tasks_of(key).filter(serves).nth(if stops_first { batch } else { 0 }).is_some();
-    let routes = service.spec.ingress.iter().filter(|route| {
+    let routes = routed.routes.iter().filter(|route| {
         let giver = routed.predecessor(route).map(|old| &old.service).filter(|giver| *giver != key);
         (is_served || giver.is_some_and(|giver| state.tasks_of(giver).any(|task| serves(&task))))
             && !state.alerts.refusing_upstreams.contains_key(&route.upstream(key))

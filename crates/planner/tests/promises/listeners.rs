@@ -87,3 +87,12 @@ fn a_task_of_the_same_version_awaits_its_port_too() {
     cluster.decide();
     assert!(cluster.active("app/web").iter().any(|task| task.awaited_ports.contains(&80)));
 }
+
+#[test]
+fn a_service_that_gets_a_site_through_a_wider_route_awaits_its_port() {
+    let web = service("web").start_first();
+    let mut cluster = deployed(2, site("web", &web, "1", 80));
+    cluster.deploy(stack("app", [("all", web.with(|spec| spec.ingress = vec![IngressRoute::new("*.test", 81)]))]));
+    cluster.decide();
+    assert_eq!(cluster.active("app/all")[0].awaited_ports, [81].into());
+}

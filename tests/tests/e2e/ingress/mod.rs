@@ -244,6 +244,8 @@ fn a_change_that_breaks_or_opens_a_route_is_not_silent() {
         assert!(code == Some(1) && output.contains("this would break http://shop.test/"), "{output}");
     }
     let renamed = file(8089, protected).replace("shop.test, port", "new.test, port");
+    let redirected = renamed.replace(protected, "{host: shop.test, redirect: 'http://new.test', tls: none}");
+    assert!(run(&[], &redirected).1.contains("this would break http://new.test/"));
     let (code, output) = run(&["--timeout", "25s"], &renamed);
     assert!(code == Some(4) && output.contains("no task of shop/web:8089 accepts connections"), "{output}");
     assert!(cluster.stack_ok(&["ingress", "ls"]).contains("1, refusing connections"));
@@ -380,6 +382,7 @@ fn the_old_task_serves_until_the_new_one_listens() {
         tasks.contains("does not accept connections on port 8089").then_some(()).ok_or(tasks)
     });
     assert_eq!(curl(&cluster, "node1", &["http://shop.test/"]), "1");
+    assert!(deploy(&cluster, &file("1", 8089)).1.contains("this would break"));
     assert!(text(&cluster.stack(&["scale", "shop/web=1"])).contains("cannot scale"));
     deploy_ok(&cluster, &file("2", 8080));
     assert_eq!(curl(&cluster, "node1", &["http://shop.test/"]), "2");
