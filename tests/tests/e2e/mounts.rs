@@ -279,7 +279,8 @@ fn a_first_write_at_shutdown_reaches_the_next_version() {
     names.iter().for_each(|name| project.write(&format!("{name}/rows"), "1\n", 0o644));
     assert!(deploy(1).contains("`:ro`"));
     names.iter().for_each(|name| drop(project.sh(name, "echo 2 >>/memory")));
-    deploy(2);
+    project.write("stays/rows", "local\n", 0o644);
+    assert!(deploy(2).contains("conflict: ./stays/rows"));
     assert_eq!(names.map(|name| project.sh(name, "cat /memory")), ["1\n2"; 2]);
     assert_ne!(project.node("stays"), project.node("leaves"));
     project.0.down();

@@ -144,6 +144,7 @@ pub async fn deploy(session: &Session, arguments: DeployArguments) -> Result<Exi
             let is_meant = |task: &TaskView| services.is_none_or(|keys| keys.contains(&task.service));
             Unconfirmed::among(known_volumes.tasks()).warn_after_change(&client, name.as_str(), is_meant).await;
         }
+        mounts.warn_of_late_conflicts(&client, name.as_str()).await;
         if has_routes || routes.had_routes() {
             routes.finish(&client, name.as_str(), timeout.left()).await?;
         }

@@ -1,5 +1,6 @@
 //! Uploads the files of relative bind mounts for `stack deploy`, and previews the upload for `stack plan`.
 
+use std::collections::HashSet;
 use std::io::IsTerminal as _;
 
 use stack_api::error::full_text;
@@ -25,6 +26,7 @@ struct Previewed {
     path: MountedPath,
     /// `None` if the path does not exist locally.
     source: Option<Source>,
+    request: MountRequest,
     preview: MountPreview,
 }
 
@@ -99,7 +101,7 @@ impl Mounts {
                 }
                 response => response?,
             };
-            let mount = Previewed { path, source, preview };
+            let mount = Previewed { path, source, request, preview };
             mount.print_notes();
             mounts.push(mount);
         }
@@ -161,6 +163,26 @@ impl Mounts {
             return Err(Failure::new(ExitCode::Failed, "nothing was changed"));
         }
         Ok(())
+    }
+
+    /// An old task may have changed a file while it stopped.
+    pub async fn warn_of_late_conflicts(mut self, client: &Client, stack: &str) {
+        let known: HashSet<String> = self.conflicts().into_iter().collect();
+        self.0.retain(|mount| mount.path.writable && mount.preview.stored.is_none() && !mount.preview.hosts.is_empty());
+        for mount in &mut self.0 {
+            match client.call(routes::PREVIEW_MOUNT, &[stack], None::<&()>, Some(&mount.request), SLOW).await {
+                Ok(preview) => mount.preview = preview,
+                Err(error) => {
+                    output::warning(&format!("cannot check {} for conflicts: {}", mount.path.source, full_text(&error)))
+                }
+            }
+        }
+        let conflicts = self.conflicts();
+        conflicts
+            .iter()
+            .filter(|line| !known.contains(*line))
+            .take(MAX_WARNINGS)
+            .for_each(|line| output::data_warning(line));
     }
 
     /// Uploads the files that the cluster lacks, and references them in the spec.
