@@ -17,7 +17,7 @@ use crate::state::State;
 use crate::volumes::moves::{self, GroupMove, Transfer, VolumeMove, stays};
 use crate::volumes::{inventory, reconciliation};
 
-/// The leader waits this long before it repeats a move of anonymous volumes that has failed.
+/// The leader waits this long before it repeats a move of its own that has failed, unless the target was lost.
 const RETRY: Milliseconds = Milliseconds::from_seconds(60);
 
 /// Volumes on one node, and the slots that go where they go.
@@ -351,7 +351,7 @@ pub(crate) fn carriage(
     if volume.moving().is_some() {
         return Some(Carriage::UnderWay);
     }
-    if let Some(failed) = &volume.failed
+    if let Some(failed) = volume.failed.as_ref().filter(|failed| state.is_up(failed.to))
         && let Some(at) = failed.time.map(|time| time + RETRY).filter(|at| *at > now)
     {
         return Some(Carriage::Failed(at, failed.reason.clone()));

@@ -207,7 +207,8 @@ pub(crate) fn move_of_group<'a>(
 pub(crate) fn has_interrupted(state: &State, (key, slot): (&ServiceKey, Slot), anchor: &Anchor<'_>) -> bool {
     /// A task that ends later than this after the failure was stopped by something else.
     const MAX_STOP_TIME: Milliseconds = Milliseconds::from_seconds(600);
-    let volume = state.volumes.get(anchor.name.as_ref()).filter(|_| anchor.hold == Hold::Volume);
+    let volume =
+        state.volumes.get(anchor.name.as_ref()).filter(|_| matches!(anchor.hold, Hold::Volume | Hold::Anonymous));
     let Some(&FailedMove { generation, time: Some(time), .. }) = volume.and_then(|volume| volume.failed.as_ref())
     else {
         return false;

@@ -150,6 +150,25 @@ fn a_drain_carries_anonymous_volumes() {
 }
 
 #[test]
+fn a_task_with_an_anonymous_volume_runs_again_when_the_target_of_its_drain_fails() {
+    for readiness in [Readiness::Ready, Readiness::Down] {
+        let mut cluster = deployed(shop([("db", service("db"))]));
+        let from = use_anonymous(&mut cluster, "own");
+        cluster.set_availability(from, Availability::Drain);
+        cluster.settle();
+        let moving = |cluster: &Cluster| cluster.state.volumes["own"].moving();
+        let change = |change| Command::ChangeVolume { name: "own".to_owned(), change };
+        cluster.must(change(VolumeChange::PreCopied { generation: moving(&cluster).unwrap().generation }));
+        cluster.settle();
+        let first = moving(&cluster).unwrap();
+        cluster.set_readiness((1..=3).find(|number| node(*number) == first.to).unwrap(), readiness);
+        cluster.must(change(VolumeChange::Abandon { generation: first.generation, reason: "failed".to_owned() }));
+        cluster.settle();
+        assert_eq!((cluster.ready("shop/db"), moving(&cluster).is_some()), (1, readiness == Readiness::Down));
+    }
+}
+
+#[test]
 fn a_move_takes_anonymous_volumes_along_or_is_rejected() {
     let mut cluster = deployed(shop([("db", mounting("db", &["x"]))]));
     let task = cluster.active("shop/db")[0].id;
