@@ -2,6 +2,7 @@
 
 mod canaries;
 mod detached;
+mod first_writes;
 mod hidden;
 mod mounted;
 mod predecessors;

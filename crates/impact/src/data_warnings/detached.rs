@@ -9,9 +9,9 @@ use stack_planner::names::node_name;
 use stack_planner::volumes::{VolumeKind, copies};
 use stack_planner::{Stack, State, matches_constraints};
 
-use super::hidden;
 use super::mounted::{Data, Mounted, carry_over_anonymous, mounted};
 use super::predecessors::{anonymous_of_other_stacks, of_former_name, of_removed_stack};
+use super::{first_writes, hidden};
 
 /// The mounts that only the stable versions of services have. After a failed release, those are the ones in use.
 fn mounted_by_stable<'a>(state: &State, stack: &'a Stack) -> Vec<Mounted<'a>> {
@@ -133,6 +133,7 @@ fn of_services(state: &State, (old, before): (&StackSpec, &[Mounted<'_>]), spec:
         hidden::unnamed(state, old, spec),
         left_by_global(state, old, spec, &after),
         no_longer_global(state, old, spec, &after),
+        first_writes::left_on_hosts(state, (old, before), (spec, &after)),
     ]
     .concat()
 }

@@ -1,5 +1,6 @@
 //! Services whose first write to a shared relative mount comes while they leave their host.
 
+use stack_impact::data_warnings;
 use stack_model::lifecycle::Dependency;
 use stack_model::{Availability, StackSpec};
 use stack_testkit::specs::{service, ship, stack};
@@ -96,4 +97,32 @@ fn a_drain_does_not_wait_for_the_replica_that_waits_for_its_move() {
     let mut hosts = on_first_node(spec, &["a"]);
     hosts.cluster.set_availability(1, Availability::Drain);
     assert_eq!(violation(hosts, 2), None);
+}
+
+#[test]
+fn a_deploy_warns_if_a_first_write_would_not_follow() {
+    let file = |name: &str, replicas: Option<u32>, node: &str| {
+        let one = service("a").only_where("node.hostname", node);
+        let mut spec = stack("shop", [(name, replicas.map_or(one.clone().global(), |count| one.replicas(count)))]);
+        ship(&mut spec, name, "data", "1");
+        spec
+    };
+    let modes = [Some(1), Some(2), None];
+    for old in modes {
+        let state = on_first_node(file("a", old, "node-1"), &[]).cluster.state;
+        let is_warned = |spec| {
+            data_warnings::of_stack(&state, (&spec, &Default::default()), None, &|_| true)
+                .concat()
+                .contains("may stay on node-1")
+        };
+        assert!(!is_warned(file("a", old, "node-1")));
+        for new in modes {
+            let expected = [old, new] != [Some(1); 2];
+            assert_eq!(
+                ["a", "a2"].map(|name| is_warned(file(name, new, "node-2"))),
+                [expected; 2],
+                "{old:?} to {new:?}"
+            );
+        }
+    }
 }
