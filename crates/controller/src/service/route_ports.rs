@@ -27,13 +27,13 @@ struct Target<'a> {
     tasks: Vec<(&'a Node, SocketAddr)>,
 }
 
-/// Pure. Whether the visitors of an old route come to a new one, directly or by a redirect.
-fn leads_to(spec: &StackSpec, old: &IngressRoute, new: &IngressRoute) -> bool {
+/// Pure. The new route that the visitors of an old one come to, directly or by a redirect.
+fn successor<'a>(spec: &'a StackSpec, old: &IngressRoute) -> Option<&'a IngressRoute> {
     let serving =
         |host: &str| serving_route(routes_of(spec).filter(|route| route.is_tcp() == old.is_tcp()), host, &old.path);
     let first = serving(&old.host);
     let redirected = first.and_then(|route| route.redirect.as_ref()?.split('/').nth(2));
-    redirected.map_or(first, serving) == Some(new)
+    redirected.map_or(first, serving)
 }
 
 /// Pure. The working URLs that get another service or port.
@@ -43,7 +43,8 @@ fn new_targets<'a>(state: &'a State, command: &'a Command) -> Vec<Target<'a>> {
         return Vec::new();
     };
     let after = LazyCell::new(|| admission::applied(state, command));
-    let present: Vec<_> = state.ingress.routes().filter(|(key, ..)| key.stack == spec.name).collect();
+    let own = state.ingress.routes().filter(|(key, ..)| key.stack == spec.name);
+    let present: Vec<_> = own.map(|(key, routed, old)| (key, routed, old, successor(spec, old))).collect();
     let routes = spec.services.iter().flat_map(|(name, new)| new.ingress.iter().map(move |route| (name, route)));
     let targets = routes.filter_map(|(name, route)| {
         let (service, port) = (ServiceKey { stack: spec.name.clone(), service: name.clone() }, route.port?);
@@ -52,12 +53,12 @@ fn new_targets<'a>(state: &'a State, command: &'a Command) -> Vec<Target<'a>> {
             &route.host,
             &route.path,
         );
-        let is_affected = |&(key, routed, old): &(&ServiceKey, &RoutedService, &IngressRoute)| {
+        let is_affected = |&(key, routed, old, next): &(&ServiceKey, &RoutedService, &IngressRoute, _)| {
             // In an unfinished release, the old tasks may not have got the present port yet.
-            (old.upstream(key) != route.upstream(&service) || routed.is_in_transition())
+            (next == Some(route) || wider == Some(old))
+                && (old.upstream(key) != route.upstream(&service) || routed.is_in_transition())
                 && old.port.is_some()
                 && !state.alerts.refusing_upstreams.contains_key(&old.upstream(key))
-                && (leads_to(spec, old, route) || wider == Some(old))
         };
         present.iter().any(is_affected).then_some(())?;
         let version = &after.as_ref()?.services.get(&service)?.task_spec;

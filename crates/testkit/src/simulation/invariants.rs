@@ -200,10 +200,7 @@ impl World {
                 !new.removing
                     && new.spec.container.image.reference == service.spec.container.image.reference
                     && new.unplaced.is_some()
-                    && !(self
-                        .state
-                        .tasks_of(other)
-                        .any(|task| task.status.ready && stack_planner::is_current(new, task))
+                    && !(self.state.tasks_of(other).any(|task| task.status.ready)
                         && self.state.tasks_of(key).any(reserves))
             };
             if service.removing && self.state.services_of(&key.stack).any(is_failing_successor) {
