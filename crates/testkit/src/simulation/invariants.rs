@@ -201,7 +201,8 @@ impl World {
                     && new.spec.container.image.reference == service.spec.container.image.reference
                     && new.unplaced.is_some()
                     && !(self.state.tasks_of(other).any(|task| task.status.ready)
-                        && self.state.tasks_of(key).any(reserves))
+                        && self.state.tasks_of(key).any(reserves)
+                        && self.state.nodes.values().any(|node| stack_planner::matches_constraints(node, &new.spec)))
             };
             if service.removing && self.state.services_of(&key.stack).any(is_failing_successor) {
                 continue;
