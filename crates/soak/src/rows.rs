@@ -86,6 +86,8 @@ pub struct Probe {
     pub seat: String,
     pub host: String,
     pub revision: u32,
+    /// It writes only at shutdown.
+    pub is_idle: bool,
     pub contents: Vec<Content>,
 }
 
@@ -100,7 +102,7 @@ pub struct Content {
 impl Probe {
     /// The process of the task, unless it has written nothing.
     pub fn writer(&self) -> Option<&str> {
-        let rows = &self.contents.iter().find(|content| content.writes)?.rows;
+        let rows = &self.contents.iter().find(|content| content.writes && !self.is_idle)?.rows;
         let last =
             rows.iter().rfind(|row| row.seat == self.seat && row.writer.contains(&format!("@{}#", self.host)))?;
         Some(&last.writer)
@@ -108,10 +110,11 @@ impl Probe {
 
     /// `None` unless the output is complete.
     pub fn parse(output: &str) -> Option<Self> {
-        let mut lines = output.strip_suffix("end\n")?.lines();
+        let mut lines = output.strip_suffix("end\n")?.lines().peekable();
         let ["task", service, seat, host, revision] = lines.next()?.split(' ').collect::<Vec<_>>()[..] else {
             return None;
         };
+        let is_idle = lines.next_if_eq(&"idle").is_some();
         let mut contents: Vec<Content> = Vec::new();
         for line in lines {
             if let ["store", mode, store] = line.split(' ').collect::<Vec<_>>()[..] {
@@ -121,7 +124,7 @@ impl Probe {
             }
         }
         let [service, seat, host] = [service, seat, host].map(str::to_owned);
-        Some(Self { service, seat, host, revision: revision.parse().ok()?, contents })
+        Some(Self { service, seat, host, revision: revision.parse().ok()?, is_idle, contents })
     }
 }
 

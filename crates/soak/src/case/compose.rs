@@ -32,6 +32,7 @@ impl Project {
         let mode = match service.kind {
             Kind::Job => "once",
             Kind::Server | Kind::Sidecar { .. } if service.crashes => "crash",
+            Kind::Server | Kind::Sidecar { .. } if service.saves_at_shutdown => "save",
             Kind::Server | Kind::Sidecar { .. } if service.stops_slowly => "slow",
             Kind::Server | Kind::Sidecar { .. } => "serve",
         };
@@ -40,6 +41,7 @@ impl Project {
             "command": ["service", mode],
             "environment": {
                 "TASK": format!("{} {}.{SLOT} {{{{.Node.Hostname}}}} {}", self.key(service), service.role, service.revision),
+                "MODE": mode,
                 "STORES": accesses.collect::<Vec<_>>().join(" "),
             },
             "volumes": service.mounts.iter().map(|mount| self.mount(mount)).collect::<Vec<_>>(),

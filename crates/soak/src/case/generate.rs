@@ -159,6 +159,10 @@ impl Case {
         if generator.random.percent(35) {
             generator.add_dependencies(&mut project);
         }
+        // Shipped files bind a service to its host only from the first write on.
+        if generator.random.percent(if storage.contains(&Storage::Shipped) { 45 } else { 10 }) {
+            project.services.iter_mut().for_each(|service| service.saves_at_shutdown = generator.random.percent(85));
+        }
         Self { hosts, controllers, project, steps }
     }
 
@@ -245,6 +249,7 @@ impl Generator {
             mounts: (0..self.random.pick(&[1, 1, 2, 2, 3])).map(|_| self.mount(role > 0)).collect(),
             revision: 1,
             stops_slowly: self.uses(Feature::SlowStop, 70),
+            saves_at_shutdown: false,
             starts_first: self.uses(Feature::StartFirst, 70),
             pre_start: self.uses(Feature::PreStart, 60),
             canary: self.uses(Feature::Canary, 60),
@@ -440,6 +445,18 @@ impl Generator {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_seeds_of_the_tests_have_first_writes_at_shutdown() {
+        let shipped = Mount { source: Source::Relative("site".to_owned()), read_only: false };
+        let has_one = |seed: &u64| {
+            let mut writers = Case::generate(*seed).project.services;
+            writers.retain(|service| service.mounts.contains(&shipped));
+            !writers.is_empty()
+                && writers.iter().all(|one| one.saves_at_shutdown && one.kind != Kind::Job && !one.pre_start)
+        };
+        assert!((1..=110).filter(has_one).count() >= 5);
+    }
 
     #[test]
     fn a_seed_gives_one_case_which_survives_its_file() {

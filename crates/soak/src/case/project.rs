@@ -31,6 +31,9 @@ pub struct Service {
     pub revision: u32,
     /// It writes for a while after SIGTERM, as a database does.
     pub stops_slowly: bool,
+    /// It writes only after SIGTERM, as Redis does with its dump.
+    #[serde(default)]
+    pub saves_at_shutdown: bool,
     pub starts_first: bool,
     pub pre_start: bool,
     pub canary: bool,

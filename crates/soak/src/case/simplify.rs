@@ -32,6 +32,7 @@ impl Case {
             }
         });
         add(&|case| case.project.services.iter_mut().for_each(|service| service.depends_on = None));
+        add(&|case| case.project.services.iter_mut().for_each(|service| service.saves_at_shutdown = false));
         add(&|case| case.project.volumes.iter_mut().for_each(|volume| volume.standby = false));
         add(&|case| case.project.volumes.iter_mut().for_each(|volume| volume.per_replica = false));
         for (index, service) in services.iter().enumerate() {

@@ -1,6 +1,7 @@
 #!/bin/sh
-# service serve|slow|crash|once|probe: the program of every generated service. rows.rs parses its output.
+# service serve|slow|save|crash|once|probe: the program of every generated service. rows.rs parses its output.
 # TASK is `STACK/SERVICE SEAT HOST REVISION`, and STORES has a `MODE,DIRECTORY,STORE` for each mount.
+# MODE tells a probe the mode of its task.
 mode=$1
 # shellcheck disable=SC2086
 set -- $TASK
@@ -19,6 +20,7 @@ append() {
 case $mode in
 probe)
     echo "task $TASK"
+    [ "$MODE" != save ] || echo idle
     for access in $STORES; do
         directory=${access#*,}
         echo "store ${access%%,*} ${access##*,}"
@@ -34,6 +36,12 @@ crash)
 once)
     seat=job
     append
+    ;;
+save)
+    # The delay lets the cluster act on the belief that nothing was written.
+    trap 'sleep 1; append; exit 0' TERM
+    sleep 1000000 &
+    wait
     ;;
 *)
     last_rows=0

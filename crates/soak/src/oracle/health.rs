@@ -42,7 +42,7 @@ pub fn defects(earlier: &Observation, seen: &Observation) -> Vec<Defect> {
     }
     let is_stalled = |probe: &&Probe| {
         let same = earlier.probes.iter().find(|old| (&old.service, &old.seat) == (&probe.service, &probe.seat));
-        let mut written = probe.contents.iter().filter(|content| content.writes);
+        let mut written = probe.contents.iter().filter(|content| content.writes && !probe.is_idle);
         written.any(|content| same.is_none_or(|old| old.contents.contains(content)))
     };
     for probe in seen.probes.iter().filter(is_stalled) {

@@ -17,7 +17,14 @@ fn rows(writer: &str, numbers: std::ops::Range<u32>) -> Vec<Row> {
 
 fn probe(service: &str, host: &str, rows: Vec<Row>) -> Probe {
     let contents = vec![Content { store: store(), writes: true, rows }];
-    Probe { service: service.to_owned(), seat: "0.1".to_owned(), host: host.to_owned(), revision: 1, contents }
+    Probe {
+        service: service.to_owned(),
+        seat: "0.1".to_owned(),
+        host: host.to_owned(),
+        revision: 1,
+        is_idle: false,
+        contents,
+    }
 }
 
 fn seen(time: u64, probes: Vec<Probe>) -> Observation {
