@@ -99,8 +99,12 @@ fn released_context_is_an_admin_until_revoked(cluster: &NamespacedCluster) {
 
 /// Three controllers of a release. `directory` has the marks of [`upgrade`].
 fn released_cluster(directory: &Path, earlier: &Path) -> NamespacedCluster {
+    released_hosts(directory, earlier, 3, 3)
+}
+
+fn released_hosts(directory: &Path, earlier: &Path, nodes: u8, controllers: u8) -> NamespacedCluster {
     let flags = vec!["--stackd".to_owned(), chooser(directory, earlier).display().to_string()];
-    let cluster = NamespacedCluster::up(&Shape { nodes: 3, controllers: 3, flags });
+    let cluster = NamespacedCluster::up(&Shape { nodes, controllers, flags });
     let tar = busybox_tar_file(cluster.scratch());
     cluster.stack_ok(&["image", "import", tar.to_str().expect("UTF-8"), "busybox:test"]);
     cluster
@@ -275,4 +279,13 @@ fn a_cluster_of_03857fe8_keeps_its_history_lock_grants_and_alerts_in_a_paused_ro
         wait_for_versions("2 2 2");
     }
     cluster.down();
+}
+
+#[test]
+fn a_failed_move_spares_the_own_copy_of_a_target_of_03857fe8() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let cluster = released_hosts(directory.path(), &stack_testenv::tool("releases/03857fe8"), 2, 1);
+    upgrade(&cluster, directory.path(), "node1");
+    cluster.wait("the upgrade", || protocols(&cluster).contains(&15).then_some(()).ok_or("not yet"));
+    crate::moves::fail_move_to_own_copy(cluster);
 }

@@ -154,17 +154,21 @@ fn a_move_continues_after_a_crash_at_each_step() {
 
 #[test]
 fn a_failed_move_spares_a_volume_that_the_target_has_got_meanwhile() {
-    let cluster = crate::cluster(2, 1, &[]);
+    fail_move_to_own_copy(crate::cluster(2, 1, &[]));
+}
+
+pub fn fail_move_to_own_copy(cluster: NamespacedCluster) {
+    let (from, to) = ("node1", "node2");
+    cluster.stack_ok(&["node", "pause", to]);
     let stuck = FILE
         .replace("exec sleep 1000000", "trap '' TERM; until [ -e /data/go ]; do sleep 0.2; done")
         .replace("1s", "5m");
     cluster.stack_ok(&["deploy", &cluster.file("shop.yml", &stuck)]);
-    let from = cluster.wait_ready("shop/db", 1)[0]["node"].as_str().expect("a node").to_owned();
-    let to = if from == "node1" { "node2" } else { "node1" };
+    cluster.stack_ok(&["node", "activate", to]);
     begin_move(&cluster, to);
     assert!(crate::standalone::docker(&cluster, to, &["volume", "create", "shop_rows"]).status.success());
     std::fs::write(data(&cluster, to).join("row"), "1").expect("written");
-    std::fs::write(data(&cluster, &from).join("go"), "").expect("written");
+    std::fs::write(data(&cluster, from).join("go"), "").expect("written");
     cluster.wait("the cleanup", || {
         let volume = volume(&cluster);
         let is_marked = volume["copies"].as_array().expect("copies").iter().any(|copy| copy["state"] == "outdated");

@@ -13,9 +13,9 @@ use stack_faults::Backoff;
 use stack_model::node::{PROTOCOL_0_2, PROTOCOL_0_4};
 use stack_model::{Milliseconds, Node, NodeId};
 use stack_planner::plan::volume_steps::{VolumeStep, steps};
-use stack_planner::volumes::Volume;
 use stack_planner::volumes::moves::{Transfer, VolumeChange, VolumeMove, of_generation};
 use stack_planner::volumes::standby::{self, Group, Promotion};
+use stack_planner::volumes::{Volume, inventory};
 use stack_planner::{Command, State};
 
 use super::Control;
@@ -168,11 +168,12 @@ impl Control {
     }
 
     async fn clean(&self, state: &State, name: &str, node: NodeId, generation: u64) -> Result<(), ErrorBody> {
-        let sent = state
-            .volumes
-            .get(name)
-            .filter(|_| state.supports(node, PROTOCOL_0_4))
-            .and_then(|volume| volume.sent_to(node));
+        let checks_ids = state.supports(node, PROTOCOL_0_4);
+        let reported = inventory::reported(state, name, node).filter(|_| !checks_ids);
+        if reported.is_some_and(|copy| inventory::is_of_target(state, name, node, &copy.identity)) {
+            return Ok(());
+        }
+        let sent = state.volumes.get(name).filter(|_| checks_ids).and_then(|volume| volume.sent_to(node));
         let ids = sent.map(|ids| format!("&ids={}", ids.join(","))).unwrap_or_default();
         let path = (routes::HOST_VOLUME_REMOVE.path, name, &*format!("?until={generation}{ids}"));
         let response: Result<serde_json::Value, ErrorBody> =

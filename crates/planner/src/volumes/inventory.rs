@@ -216,9 +216,10 @@ pub(crate) fn take_report(state: &mut State, report: &Report) -> Vec<String> {
 }
 
 /// Whether the target of a failed move has this copy from elsewhere, so that the cleanup spares it.
-pub(super) fn is_of_target(state: &State, name: &str, node: NodeId, copy: &VolumeIdentity) -> bool {
+#[must_use]
+pub fn is_of_target(state: &State, name: &str, node: NodeId, copy: &VolumeIdentity) -> bool {
     let sent = state.volumes.get(name).and_then(|volume| volume.sent_to(node));
-    sent.zip(copy.id.as_ref()).is_some_and(|(sent, id)| !sent.contains(id) && state.supports(node, PROTOCOL_0_4))
+    sent.zip(copy.id.as_ref()).is_some_and(|(sent, id)| !sent.contains(id))
 }
 
 pub(super) fn store(state: &mut State, node: NodeId, inventory: &Inventory) {
@@ -227,7 +228,7 @@ pub(super) fn store(state: &mut State, node: NodeId, inventory: &Inventory) {
     for (name, identity) in &inventory.volumes {
         let mut copy = ReportedCopy::new(state, (node, inventory), name, identity);
         let volume = state.volumes.get(name);
-        let is_left_by_move = !is_of_target(state, name, node, identity)
+        let is_left_by_move = !(is_of_target(state, name, node, identity) && state.controllers_support(PROTOCOL_0_4))
             && volume
                 .and_then(|volume| volume.outdated_on(node))
                 .is_some_and(|until| copy.identity.generation <= until);
