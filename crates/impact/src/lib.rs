@@ -2,6 +2,7 @@
 
 pub mod copy_conflicts;
 pub mod data_warnings;
+pub mod dns_names;
 pub mod events;
 pub mod origin;
 pub mod removal;

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use stack_api::ErrorCode;
+use stack_impact::dns_names;
 use stack_model::access::{Exception, ExceptionKind as Kind, ObjectKind, Principal, Right};
 use stack_model::ingress::{IngressRoute, RouteOptions};
 use stack_model::lifecycle::Hook;
@@ -20,7 +21,6 @@ use stack_model::{
     Contents, FileKind, ServiceKey, ServiceName, ServiceSpec, SharedFile, StackName, StackSpec, TaskSpec,
 };
 use stack_planner::access::{owners, volume_names};
-use stack_planner::networks::dns_names;
 use stack_planner::{State, partners};
 
 use super::{Failure, image_access};
