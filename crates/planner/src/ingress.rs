@@ -365,7 +365,7 @@ pub(crate) fn track(before: &State, state: &mut State) {
             changed.extend((has_come_or_gone && is_routed(&task.service)).then(|| task.service.clone()));
             stacks.insert(&task.service.stack);
         }
-        if before.secrets.diff(&state.secrets).next().is_some() {
+        if before.secrets.diff(&state.secrets).next().is_some() || before.ingress.restored != state.ingress.restored {
             stacks.extend(state.stacks.keys());
         }
         let routed = stacks.into_iter().flat_map(|stack| state.ingress.of_stack(stack));

@@ -143,7 +143,9 @@ fn handover(
     // To stop a service that has not worked yet is no reason to give it the route.
     let is_idle = (service.stopped || service.spec.mode.slots() == Some(0))
         && (since == state.revision || stable::is_unproven(state, key) != Some(true));
-    let kept = predecessor.and_then(|mut predecessor| {
+    // The service of a backup may have lost the route long ago, and has had no request since the restore.
+    let reopens = before.is_closed(&key.stack, route) && !state.ingress.is_closed(&key.stack, route);
+    let kept = predecessor.filter(|_| !reopens).and_then(|mut predecessor| {
         let old = state.services.get(&predecessor.service)?;
         let (had_route, later) = predecessor.follow(state, old, since);
         // A removed path may have become another one of its service.

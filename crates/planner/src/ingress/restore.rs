@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use stack_model::StackName;
-use stack_model::ingress::RestoredRoutes;
+use stack_model::ingress::{IngressRoute, RestoredRoutes};
 use stack_model::release::ReleaseKind;
 
 use super::Ingress;
@@ -24,6 +24,11 @@ impl Ingress {
     /// The closed addresses of a stack, as `HOST/PATH`.
     pub fn closed<'a>(&'a self, stack: &StackName) -> impl Iterator<Item = &'a String> + use<'a> {
         self.restored.as_ref().and_then(|restored| restored.closed.get(stack)).into_iter().flatten()
+    }
+
+    pub(super) fn is_closed(&self, stack: &StackName, route: &IngressRoute) -> bool {
+        self.restored.as_ref().is_some_and(|restored| !restored.is_compared && restored.closed.contains_key(stack))
+            || self.closed(stack).any(|address| address.strip_prefix(&route.host) == Some(&route.path))
     }
 
     /// Adds what hosts have found.

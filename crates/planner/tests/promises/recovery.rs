@@ -2,9 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use stack_model::ingress::{IngressRoute, RestoredRoutes};
 use stack_model::spec::NetworkAttachment;
 use stack_model::{DesiredState, EndpointState, HostState, NodeId, Phase, Report, StackSpec, Timestamp};
 use stack_planner::apply::recovery::recover_without_controllers;
+use stack_planner::ingress::{IngressChange, document};
 use stack_planner::rollout::transfers::port_in_use;
 use stack_planner::{Command, Entry, apply, assignment, network_document};
 use stack_testkit::cluster::{Cluster, node};
@@ -99,6 +101,26 @@ fn a_port_stays_with_the_service_that_took_it_after_the_backup() {
             cluster.settle_over_time();
             assert_eq!(publishers(&cluster), [owner]);
         }
+    }
+}
+
+#[test]
+fn a_closed_route_reopens_without_the_service_of_the_backup() {
+    let routed = |image| service(image).replicas(2).with(|spec| spec.ingress = vec![IngressRoute::new("a.test", 80)]);
+    let old = stack("app", [("web", routed("web:1"))]);
+    for is_compared in [true, false] {
+        let mut cluster = restored(&old, &stack("app", [("site", routed("web:2"))]), [1, 2]);
+        if is_compared {
+            let since = cluster.state.ingress.restored.as_ref().unwrap().since;
+            let closed = [(old.name.clone(), ["a.test/".to_owned()].into())].into();
+            let change =
+                IngressChange::Close(RestoredRoutes { since, closed, is_compared, ..RestoredRoutes::default() });
+            cluster.must(Command::ChangeIngress { change });
+        }
+        cluster.deploy(stack("app", [("site", routed("web:2").replicas(3))]));
+        cluster.decide();
+        let served = &document(&cluster.state).routes[0];
+        assert_eq!((served.service.to_string().as_str(), served.excluded.len()), ("app/site", 0));
     }
 }
 
