@@ -23,7 +23,7 @@ mod volumes;
 pub use http::Builds;
 pub use images::loaded::Loaded;
 pub use images::sharing::Sharing;
-pub use reconcile::host::{Host, Observed, ObservedContainer, ObservedState, ObservedVolumes, StepFailure};
+pub use reconcile::host::{Host, Observed, ObservedContainer, ObservedState, ObservedVolumes, PortFault, StepFailure};
 pub use reconcile::networks::{HostNetworks, Networks};
 pub use reconcile::pass::{Pass, pass};
 pub use reconcile::plan::{Step, plan};

@@ -88,6 +88,10 @@ impl Files {
         }
     }
 
+    pub(crate) fn content(&self, id: &stack_model::ContentId) -> Option<stack_model::Content> {
+        self.known().contents.get(id).cloned()
+    }
+
     /// The assigned task, if it has files.
     #[must_use]
     pub fn of(&self, task: TaskId) -> Option<Arc<AssignedTask>> {
@@ -105,8 +109,7 @@ impl Files {
             if path.exists() {
                 continue;
             }
-            let content = self.known().contents.get(&file.content).cloned();
-            let content = content.ok_or_else(|| StepFailure {
+            let content = self.content(&file.content).ok_or_else(|| StepFailure {
                 message: format!(
                     "waiting for {} `{}`: its content is not stored on this host, and no controller has sent it \
                      since the host started",

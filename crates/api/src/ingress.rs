@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use stack_model::ingress::{AcmeSettings, IngressDocument, IngressRoute, IngressSettings, RestoredRoutes};
+use stack_model::ingress::{
+    AcmeSettings, BackendProtocol, IngressDocument, IngressRoute, IngressSettings, RestoredRoutes,
+};
 use stack_model::{NodeId, ServiceKey, Timestamp};
 use utoipa::{IntoParams, ToSchema};
 
@@ -181,10 +183,19 @@ pub struct ProxyRequest {
     pub preflight: bool,
     /// Connect to the host's own backends whose `stack/service:port` starts with this.
     pub probe: Option<String>,
-    /// Connect to this address of a task on the host. It is the key of the result.
+    /// Connect to a task on the host. Its address is the key of the result.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<String>)]
-    pub connect: Option<std::net::SocketAddr>,
+    pub connect: Option<TaskProbe>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct TaskProbe {
+    #[schema(value_type = String)]
+    pub address: std::net::SocketAddr,
+    pub protocol: Option<BackendProtocol>,
+    /// The content of the protocol's CA.
+    pub ca: Option<stack_model::Content>,
 }
 
 /// `POST /v1/node/ingress`: a long poll that returns when the generation differs, or after 30 s.

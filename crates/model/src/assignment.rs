@@ -10,6 +10,7 @@ use utoipa::ToSchema;
 use crate::capacity::NamedResources;
 use crate::files::Contents;
 use crate::id::{NodeId, TaskId};
+use crate::ingress::AwaitedPort;
 use crate::inventory::VolumeClaim;
 use crate::name::{RequestId, ServiceKey};
 use crate::network::AssignedNetwork;
@@ -52,7 +53,7 @@ pub struct AssignedTask {
     pub resources: NamedResources,
     /// The task first becomes ready when it accepts connections on these TCP ports.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub awaited_ports: BTreeSet<u16>,
+    pub awaited_ports: BTreeSet<AwaitedPort>,
     /// The user request that caused this, for logging.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub request: Option<RequestId>,

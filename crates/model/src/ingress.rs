@@ -1,5 +1,6 @@
 //! Pure. The HTTP ingress: the routes of services, the cluster's settings, and the document that each host serves.
 
+mod backend;
 mod options;
 mod restore;
 
@@ -10,6 +11,7 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+pub use self::backend::{AwaitedPort, BackendProtocol};
 pub use self::options::{Cors, ForwardAuth, RateLimit, Replacement, RouteOptions, RouteProtocol};
 pub use self::restore::RestoredRoutes;
 use crate::files::Content;

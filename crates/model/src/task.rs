@@ -12,6 +12,7 @@ use crate::assignment::DesiredState;
 use crate::capacity::NamedResources;
 use crate::files::TaskFile;
 use crate::id::{NodeId, TaskId};
+use crate::ingress::AwaitedPort;
 use crate::inventory::VolumeClaim;
 use crate::name::{RequestId, ServiceKey, ServiceName};
 use crate::network::Draining;
@@ -188,7 +189,7 @@ pub struct Task {
     pub resources: NamedResources,
     /// See [`crate::AssignedTask::awaited_ports`]. Set by the leader's plan.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub awaited_ports: BTreeSet<u16>,
+    pub awaited_ports: BTreeSet<AwaitedPort>,
     /// The task should stop, but keeps running until no host sends it new connections. Set by `apply`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub draining: Option<Draining>,

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use stack_model::address_pools::AddressPools;
 use stack_model::audit::AuditEntry;
 use stack_model::capacity::NamedResources;
+use stack_model::ingress::AwaitedPort;
 use stack_model::job::RunOutcome;
 use stack_model::release::RolloutAction;
 use stack_model::spec::{NetworkSpec, StackSpec};
@@ -406,7 +407,7 @@ pub struct NewTask {
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub copies: Chosen,
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub awaited_ports: BTreeSet<u16>,
+    pub awaited_ports: BTreeSet<AwaitedPort>,
 }
 
 /// One atomic step of a plan.

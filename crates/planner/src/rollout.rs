@@ -429,7 +429,7 @@ pub(crate) fn stand<'a>(
         }) && !affinity::is_violated(state, service, task)
             && !location::is_displaced(state, service, task)
             && !is_stuck_on_full_disk(state, task)
-            && !listeners::awaits_former_port(service, task)
+            && !listeners::awaits_former_port(state, service, task)
     };
     let active: Vec<&'a Task> = tasks.iter().copied().filter(|task| task.is_active()).collect();
     let good = |task: &&&'a Task| is_current(service, task) && fits(task) && !is_down(task.node);
@@ -621,7 +621,7 @@ fn check_rollout(
                     || (!service.rollout.has_canaries() && has_outlasted(task, policy.monitor));
                 matches!(task.status.phase, Phase::Failed | Phase::Rejected)
                     || (task.status.restarts > 0 && !proved)
-                    || listeners::has_timed_out(service, task)
+                    || listeners::has_timed_out(state, service, task)
             })
         })
         .collect();

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 use stack_model::capacity::NamedResources;
+use stack_model::ingress::AwaitedPort;
 use stack_model::inventory::{StandbyCopy, VolumeClaim};
 use stack_model::node::PROTOCOL_0_3;
 use stack_model::{
@@ -234,7 +235,7 @@ struct StoredTask {
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     resources: NamedResources,
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    awaited_ports: BTreeSet<u16>,
+    awaited_ports: BTreeSet<AwaitedPort>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     draining: Option<Draining>,
     #[serde(default, skip_serializing_if = "Option::is_none")]

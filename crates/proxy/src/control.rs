@@ -94,6 +94,9 @@ async fn respond(stream: UnixStream, control: Arc<Mutex<Control>>) -> io::Result
                 let table = control.lock().shared.table.load_full();
                 Ok(Some(Response::Mismatches(crate::protocol_probe::mismatches(&table, &upstreams).await)))
             }
+            Ok(Request::ProbeTask(address, probe)) => {
+                Ok(Some(Response::Mismatch(crate::protocol_probe::is_mismatch(&probe, address).await)))
+            }
             Ok(request) => control.lock().handle(request, stream.get_ref()),
             // The error's text could quote a key.
             Err(error) => Err(format!("stack-proxy cannot read column {} of the request", error.column()).into()),
@@ -109,7 +112,7 @@ impl Control {
         self.shared.health.note_daemon();
         match request {
             Request::Update(update) => self.update(*update)?,
-            Request::Status | Request::ProbeProtocols(_) => {}
+            Request::Status | Request::ProbeProtocols(_) | Request::ProbeTask(..) => {}
             Request::Metrics => return Ok(Some(Response::Metrics(metrics::render(self.shared)))),
             Request::TakeRequestCounts => return Ok(Some(Response::RequestCounts(metrics::take_counts(self.shared)))),
             Request::HandOver => return Ok(self.sockets.send(stream.as_raw_fd()).map(|()| None)?),

@@ -14,7 +14,7 @@ use std::time::Duration;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::UnixStream;
 
-use crate::protocol::{MAX_LINE, Request, RequestCounts, Response, Status, Update};
+use crate::protocol::{MAX_LINE, ProtocolProbe, Request, RequestCounts, Response, Status, Update};
 
 /// Loading thousands of certificates takes seconds.
 const TIMEOUT: Duration = Duration::from_secs(20);
@@ -65,9 +65,10 @@ impl Process {
         match call(&self.socket(), &Request::Metrics).await? {
             Some(Response::Metrics(text)) => Ok(text),
             Some(Response::Failed(reason)) => Err(ProcessError::Failed(reason)),
-            Some(Response::Status(_) | Response::RequestCounts(_) | Response::Mismatches(_)) | None => {
-                Ok(String::new())
-            }
+            Some(
+                Response::Status(_) | Response::RequestCounts(_) | Response::Mismatches(_) | Response::Mismatch(_),
+            )
+            | None => Ok(String::new()),
         }
     }
 
@@ -76,7 +77,8 @@ impl Process {
         match call(&self.socket(), &Request::TakeRequestCounts).await? {
             Some(Response::RequestCounts(counts)) => Ok(counts),
             Some(Response::Failed(reason)) => Err(ProcessError::Failed(reason)),
-            Some(Response::Status(_) | Response::Metrics(_) | Response::Mismatches(_)) | None => Ok(BTreeMap::new()),
+            Some(Response::Status(_) | Response::Metrics(_) | Response::Mismatches(_) | Response::Mismatch(_))
+            | None => Ok(BTreeMap::new()),
         }
     }
 
@@ -84,6 +86,12 @@ impl Process {
     pub async fn protocol_mismatches(&self, upstreams: BTreeSet<String>) -> Result<BTreeSet<String>, ProcessError> {
         let response = call(&self.socket(), &Request::ProbeProtocols(upstreams)).await?;
         Ok(if let Some(Response::Mismatches(failures)) = response { failures } else { BTreeSet::new() })
+    }
+
+    /// Whether a task speaks another protocol. `None` if it does not react. Without a proxy, there is no proof of that.
+    pub async fn is_mismatch(&self, address: SocketAddr, probe: ProtocolProbe) -> Option<bool> {
+        let response = call(&self.socket(), &Request::ProbeTask(address, probe)).await;
+        if let Ok(Some(Response::Mismatch(result))) = response { result } else { Some(false) }
     }
 
     pub async fn update(&self, update: Update) -> Result<Status, ProcessError> {
@@ -144,7 +152,7 @@ fn status_of(response: Response) -> Result<Status, ProcessError> {
     match response {
         Response::Status(status) => Ok(status),
         Response::Failed(reason) => Err(ProcessError::Failed(reason)),
-        Response::Metrics(_) | Response::RequestCounts(_) | Response::Mismatches(_) => {
+        Response::Metrics(_) | Response::RequestCounts(_) | Response::Mismatches(_) | Response::Mismatch(_) => {
             Err(ProcessError::Failed("stack-proxy sent an unexpected response".to_owned()))
         }
     }

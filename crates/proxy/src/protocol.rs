@@ -30,6 +30,8 @@ pub enum Request {
     TakeRequestCounts,
     /// Tries the protocols of the routes to these upstreams.
     ProbeProtocols(BTreeSet<String>),
+    /// Tries a protocol with a task that need not be a backend yet.
+    ProbeTask(SocketAddr, ProtocolProbe),
     /// A successor asks for the listening sockets. The response is one byte with their file descriptors.
     HandOver,
     /// Stop accepting, and exit once the open connections have ended.
@@ -46,7 +48,17 @@ pub enum Response {
     RequestCounts(BTreeMap<String, RequestCounts>),
     /// The upstreams that speak another one.
     Mismatches(BTreeSet<String>),
+    /// Whether the task speaks another one. `None` if it does not react.
+    Mismatch(Option<bool>),
     Failed(String),
+}
+
+#[derive(Serialize, Deserialize)]
+pub struct ProtocolProbe {
+    pub host: String,
+    pub transport: Transport,
+    pub passthrough: bool,
+    pub proxy_protocol: bool,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]

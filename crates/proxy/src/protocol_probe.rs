@@ -10,7 +10,7 @@ use std::time::Duration;
 use http::uri::PathAndQuery;
 use http::{Request, StatusCode, header};
 use rustls::ContentType;
-use stack_proxy::protocol::{self, HEALTH_PATH};
+use stack_proxy::protocol::{self, HEALTH_PATH, ProtocolProbe};
 use stack_tls::Verifier;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::task::JoinSet;
@@ -49,9 +49,9 @@ fn protocol_id(route: &Route) -> u64 {
 }
 
 /// Whether a task answers a `ClientHello` with anything but TLS. An alert is TLS, too: the probe has no server name or certificate.
-async fn lacks_tls(route: &Route, address: SocketAddr) -> Option<bool> {
+async fn lacks_tls(probe: &ProtocolProbe, address: SocketAddr) -> Option<bool> {
     let mut stream = transport::connect(address).await.ok()?;
-    let mut hello = crate::tcp::proxy_header(route, &stream).ok()?;
+    let mut hello = crate::tcp::proxy_header(probe.proxy_protocol, &stream).ok()?;
     let config = Arc::new(Verifier::insecure().client().ok()?.with_no_client_auth());
     rustls::ClientConnection::new(config, address.ip().into()).ok()?.write_tls(&mut hello).ok()?;
     stream.write_all(&hello).await.ok()?;
@@ -68,7 +68,7 @@ async fn has_only_mismatches(route: &Route) -> bool {
     for backend in &backends {
         // The request appears in the log of the task. A certificate can expire, so TLS is tried each time.
         let is_known = backend.verified_transport.load(Relaxed) == id;
-        match timeout_at(deadline, is_mismatch(route, backend.address, is_known)).await {
+        match timeout_at(deadline, probe_backend(route, backend.address, is_known)).await {
             Ok(Some(true)) => has_mismatch = true,
             Ok(Some(false)) => {
                 backend.verified_transport.store(id, Relaxed);
@@ -81,23 +81,25 @@ async fn has_only_mismatches(route: &Route) -> bool {
     has_mismatch
 }
 
+async fn probe_backend(route: &Route, address: SocketAddr, is_known: bool) -> Option<bool> {
+    let protocol::Options { transport: ref own, passthrough, proxy_protocol, .. } = route.config.options;
+    if !is_known {
+        let probe = ProtocolProbe { host: route.host.to_string(), transport: own.clone(), passthrough, proxy_protocol };
+        return is_mismatch(&probe, address).await;
+    }
+    if passthrough || !own.tls {
+        return Some(false);
+    }
+    let (transport, stream) = (&route.options.transport, transport::connect(address).await.ok()?);
+    Some(transport.handshake(stream, transport.key(own.http2)).await.is_err())
+}
+
 /// `None` if the task does not react.
-async fn is_mismatch(route: &Route, address: SocketAddr, is_known: bool) -> Option<bool> {
-    if route.config.options.passthrough {
-        return Some(!is_known && timeout(ATTEMPT_TIMEOUT, lacks_tls(route, address)).await.ok()??);
+pub async fn is_mismatch(probe: &ProtocolProbe, address: SocketAddr) -> Option<bool> {
+    if probe.passthrough {
+        return timeout(ATTEMPT_TIMEOUT, lacks_tls(probe, address)).await.ok()?;
     }
-    let own = &route.config.options.transport;
-    if is_known {
-        let transport = &route.options.transport;
-        return Some(
-            own.tls
-                && transport
-                    .handshake(transport::connect(address).await.ok()?, transport.key(own.http2))
-                    .await
-                    .is_err(),
-        );
-    }
-    let host = route.host.replace('*', "probe");
+    let (own, host) = (&probe.transport, probe.host.replace('*', "probe"));
     let attempt =
         async |config: &protocol::Transport| timeout(ATTEMPT_TIMEOUT, request(config, &host, address)).await.ok()?;
     let outcome = attempt(own).await?;

@@ -20,9 +20,9 @@ use crate::{now, options, tls};
 /// How soon new access rules apply to an open connection.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Empty unless the route has the PROXY protocol.
-pub fn proxy_header(route: &Route, client: &TcpStream) -> io::Result<Vec<u8>> {
-    if !route.config.options.proxy_protocol {
+/// The header of the PROXY protocol, or nothing.
+pub fn proxy_header(is_enabled: bool, client: &TcpStream) -> io::Result<Vec<u8>> {
+    if !is_enabled {
         return Ok(Vec::new());
     }
     let (source, destination) = (client.peer_addr()?, client.local_addr()?);

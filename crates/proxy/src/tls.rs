@@ -73,7 +73,7 @@ pub async fn accept(mut stream: TcpStream, shared: &Shared, http: &Arc<ServerCon
     let config = match route {
         Some(_) if table.host(name).is_some_and(|host| host.maintenance.is_some()) => return None,
         Some((route, name)) if route.config.options.passthrough => {
-            let prefix = [proxy_header(&route, &stream).ok()?, received].concat();
+            let prefix = [proxy_header(route.config.options.proxy_protocol, &stream).ok()?, received].concat();
             return Some(Session::Tcp(Relay { stream: Box::new(stream), prefix, route, name }));
         }
         // Clients such as PostgreSQL's insist on their protocol. A task that speaks HTTP may not know HTTP/2.
@@ -83,9 +83,12 @@ pub async fn accept(mut stream: TcpStream, shared: &Shared, http: &Arc<ServerCon
     drop((table, received));
     let stream = Box::new(StartHandshake::from_parts(accepted, Sending(stream)).into_stream(config).await.ok()?);
     Some(match route {
-        Some((route, name)) => {
-            Session::Tcp(Relay { prefix: proxy_header(&route, &stream.get_ref().0.0).ok()?, stream, route, name })
-        }
+        Some((route, name)) => Session::Tcp(Relay {
+            prefix: proxy_header(route.config.options.proxy_protocol, &stream.get_ref().0.0).ok()?,
+            stream,
+            route,
+            name,
+        }),
         None => Session::Http(stream),
     })
 }

@@ -569,7 +569,7 @@ impl Daemon {
         )
         .map_err(|error| format!("cannot load the keys for encrypted networks: {error}"))?;
         self.member_tasks.spawn(relative.clone().run(Arc::clone(&wake), self.member_tasks.token()));
-        let host = Arc::new(EngineHost::new(
+        let host = EngineHost::new(
             relative,
             tunnels,
             node,
@@ -577,7 +577,8 @@ impl Daemon {
             networks.clone(),
             files.clone(),
             address.ip(),
-        ));
+        );
+        let host = Arc::new(host.with_proxy(ingress.process()));
         self.member_tasks.spawn(host.wake_on_events(Arc::clone(&wake), self.member_tasks.token()));
         {
             let (networks, host, stop) = (networks.clone(), Arc::clone(&host), self.member_tasks.token());

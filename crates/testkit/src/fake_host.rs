@@ -4,7 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use parking_lot::{Mutex, MutexGuard};
-use stack_agent::{Host, HostNetworks, Observed, ObservedContainer, ObservedState, Step, StepFailure};
+use stack_agent::{Host, HostNetworks, Observed, ObservedContainer, ObservedState, PortFault, Step, StepFailure};
+use stack_model::ingress::BackendProtocol;
 use stack_model::inventory::{AnonymousMount, AnonymousVolume, Inventory, StandbyCopy, VolumeIdentity};
 use stack_model::spec::{MountSource, PublishMode};
 use stack_model::{AssignedTask, Health, Milliseconds, ServiceKey, TaskId, Timestamp};
@@ -472,8 +473,8 @@ impl SharedFakeHost {
 }
 
 impl Host for SharedFakeHost {
-    async fn accepts(&self, _address: std::net::SocketAddr) -> bool {
-        true
+    async fn probe(&self, _address: std::net::SocketAddr, _protocol: Option<&BackendProtocol>) -> Option<PortFault> {
+        None
     }
 
     async fn observe(&self) -> Observed {

@@ -5,7 +5,7 @@
 
 mod access_log;
 mod options;
-mod probe;
+pub(crate) mod probe;
 mod translate;
 
 use std::collections::BTreeMap;
@@ -75,6 +75,11 @@ impl Ingress {
         }
     }
 
+    #[must_use]
+    pub fn process(&self) -> Arc<Process> {
+        Arc::clone(&self.process)
+    }
+
     /// Why the proxy could not start. `known` is the result if it runs.
     async fn obstacle(&self, known: Option<String>) -> Option<String> {
         let mut taken = None;
@@ -109,8 +114,8 @@ impl Ingress {
                 status.accepts.extend(failures.into_iter().flatten().map(|upstream| (upstream, false)));
             }
         }
-        if let Some(address) = connect {
-            status.accepts.extend(probe::address(address).await);
+        if let Some(task) = connect {
+            status.accepts.extend(probe::task(&self.process, task).await);
         }
         if preflight && self.is_enabled {
             status.problem = self.obstacle(status.problem).await;

@@ -26,14 +26,16 @@ pub(super) fn identity_headers(document: &IngressDocument) -> BTreeMap<&ServiceK
 }
 
 fn transport(route: &IngressRoute, backend_ca: Option<&Content>) -> Transport {
-    let (options, tls) = (&route.options, route.options.protocol.has_tls());
+    let roots = route.options.backend_ca.as_ref().map(|_| backend_ca.map(text).unwrap_or_default());
+    transport_for(route.options.protocol, route.server_name(), roots)
+}
+
+pub(super) fn transport_for(protocol: RouteProtocol, server_name: &str, roots: Option<String>) -> Transport {
     Transport {
-        http2: matches!(options.protocol, RouteProtocol::H2c | RouteProtocol::H2),
-        tls,
-        server_name: Some(options.backend_name.as_ref().unwrap_or(&route.host))
-            .filter(|name| tls && !name.starts_with('*'))
-            .cloned(),
-        roots: options.backend_ca.as_ref().map(|_| backend_ca.map(text).unwrap_or_default()),
+        http2: matches!(protocol, RouteProtocol::H2c | RouteProtocol::H2),
+        tls: protocol.has_tls(),
+        server_name: (protocol.has_tls() && !server_name.starts_with('*')).then(|| server_name.to_owned()),
+        roots,
     }
 }
 

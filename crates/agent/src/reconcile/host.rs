@@ -6,6 +6,7 @@ use std::future::Future;
 use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
+use stack_model::ingress::BackendProtocol;
 use stack_model::inventory::Inventory;
 use stack_model::{Health, TaskId, Timestamp};
 
@@ -19,8 +20,18 @@ pub struct Observed {
     pub containers: BTreeMap<TaskId, ObservedContainer>,
     /// The volumes, read after the containers.
     pub inventory: Inventory,
-    /// For each task that refuses an awaited port, one of those. The reconcile loop adds them.
-    pub refused_ports: BTreeMap<TaskId, u16>,
+    /// For each task, the worst fault of its awaited ports. The reconcile loop adds them.
+    pub port_faults: BTreeMap<TaskId, (PortFault, u16)>,
+}
+
+/// The worst comes last.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum PortFault {
+    /// It accepts the connection, and does not respond in time.
+    Silent,
+    /// It speaks another protocol, or fails the TLS handshake.
+    Mismatch,
+    Refused,
 }
 
 /// A task's container.
@@ -105,8 +116,12 @@ pub trait Host: Send + Sync + 'static {
         false
     }
 
-    /// Whether a task on this host accepts a TCP connection.
-    fn accepts(&self, address: SocketAddr) -> impl Future<Output = bool> + Send;
+    /// Connects to a task on this host.
+    fn probe(
+        &self,
+        address: SocketAddr,
+        protocol: Option<&BackendProtocol>,
+    ) -> impl Future<Output = Option<PortFault>> + Send;
 
     /// Executes one step. Idempotent.
     fn execute(&self, step: &Step) -> impl Future<Output = Result<(), StepFailure>> + Send;

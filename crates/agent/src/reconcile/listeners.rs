@@ -1,20 +1,27 @@
-//! Holds back the first readiness of a task until it accepts connections on its awaited ports.
+//! Holds back the first readiness of a task until it accepts connections on its awaited ports, in their protocols.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 use futures::future::join_all;
+use stack_model::ingress::BackendProtocol;
 use stack_model::report::LISTEN_TIMEOUT;
 use stack_model::{Assignment, DesiredState, Health, Milliseconds, Report, TaskId, Timestamp};
 
-use crate::reconcile::host::{Host, Observed, ObservedState};
+use crate::reconcile::host::{Host, Observed, ObservedState, PortFault};
 use crate::reconcile::restart_state::Memory;
 
 const PROBE_INTERVAL: Milliseconds = Milliseconds(250);
 const INTERVAL_AFTER_TIMEOUT: Milliseconds = Milliseconds::from_seconds(5);
+/// The probe of a protocol appears in the log of the task.
+const REQUEST_INTERVAL: Milliseconds = Milliseconds::from_seconds(2);
+/// Some servers listen before their workers run. Others never answer a probe, which is no fault.
+const MAX_SILENCE: Milliseconds = Milliseconds::from_seconds(10);
+
+type Probe = (TaskId, SocketAddr, Option<BackendProtocol>);
 
 /// Pure. The addresses to probe: on the network that the proxy uses.
-pub(super) fn pending(want: &Assignment, have: &Observed, memory: &Memory) -> Vec<(TaskId, SocketAddr)> {
+pub(super) fn pending(want: &Assignment, have: &Observed, memory: &Memory) -> Vec<Probe> {
     let mut pending = Vec::new();
     for (task, assigned) in want.tasks.iter().filter(|(_, assigned)| !assigned.awaited_ports.is_empty()) {
         let state = have.containers.get(task).map(|container| &container.state);
@@ -25,16 +32,33 @@ pub(super) fn pending(want: &Assignment, have: &Observed, memory: &Memory) -> Ve
             && assigned.desired == DesiredState::Running
             && !memory.of(*task).has_listened
         {
-            pending.extend(assigned.awaited_ports.iter().map(|port| (*task, SocketAddr::new(*address, *port))));
+            for awaited in &assigned.awaited_ports {
+                pending.push((*task, SocketAddr::new(*address, awaited.port), awaited.protocol.clone()));
+            }
         }
     }
     pending
 }
 
-pub(super) async fn refused(host: &impl Host, pending: Vec<(TaskId, SocketAddr)>) -> BTreeMap<TaskId, u16> {
-    let results = join_all(pending.iter().map(|(_, address)| host.accepts(*address))).await;
-    let refused = pending.into_iter().zip(results).filter(|(_, accepts)| !accepts);
-    refused.map(|((task, address), _)| (task, address.port())).collect()
+pub(super) async fn faults(host: &impl Host, pending: Vec<Probe>) -> BTreeMap<TaskId, (PortFault, u16)> {
+    let results = join_all(pending.iter().map(|(_, address, protocol)| host.probe(*address, protocol.as_ref()))).await;
+    let faults =
+        pending.iter().zip(results).filter_map(|((task, address, _), fault)| Some((*task, (fault?, address.port()))));
+    faults.collect::<BTreeSet<_>>().into_iter().collect()
+}
+
+fn message(fault: PortFault, port: u16, has_timed_out: bool) -> String {
+    match fault {
+        PortFault::Silent => format!("it does not respond on port {port} of its route yet"),
+        PortFault::Mismatch => format!(
+            "it does not speak the protocol of its route on port {port}: correct `protocol`, `tls`, `backend_ca` or `backend_name`"
+        ),
+        PortFault::Refused if has_timed_out => format!(
+            "it has refused port {port} of its route for {LISTEN_TIMEOUT}: correct `port`, listen on 0.0.0.0, or cover a slow \
+             start with a health check"
+        ),
+        PortFault::Refused => format!("it does not accept connections on port {port} of its route yet"),
+    }
 }
 
 /// Pure. Corrects the report, and returns the time of the next probe.
@@ -48,30 +72,26 @@ pub(super) fn require(
     let awaiting = want.tasks.iter().filter(|(_, assigned)| !assigned.awaited_ports.is_empty());
     let probes = awaiting.filter_map(|(task, _)| {
         let (status, memory) = (report.tasks.get_mut(task)?, memory.tasks.entry(*task).or_default());
-        let Some(port) = have.refused_ports.get(task).filter(|_| status.ready) else {
+        let fault = have.port_faults.get(task).copied().filter(|_| status.ready);
+        let is_silent = matches!(fault, Some((PortFault::Silent, _)));
+        memory.silent_since = is_silent.then(|| memory.silent_since.unwrap_or(now));
+        let is_tolerated = memory.silent_since.is_some_and(|since| now.since(since) >= MAX_SILENCE);
+        let Some((fault, port)) = fault.filter(|_| !is_tolerated) else {
             memory.has_listened |= status.ready;
             memory.refuses_since = None;
             return None;
         };
         status.ready = false;
-        status.listen_timed_out = now.since(*memory.refuses_since.get_or_insert(now)) >= LISTEN_TIMEOUT;
-        status.message = Some(if status.listen_timed_out {
-            format!(
-                "it has refused port {port} of its route for {LISTEN_TIMEOUT}: correct `port`, listen on 0.0.0.0, or cover a slow \
-                 start with a health check"
-            )
-        } else {
-            format!("it does not accept connections on port {port} of its route yet")
-        });
-        Some(now + if status.listen_timed_out { INTERVAL_AFTER_TIMEOUT } else { PROBE_INTERVAL })
+        status.listen_timed_out = now.since(*memory.refuses_since.get_or_insert(now)) >= LISTEN_TIMEOUT && !is_silent;
+        status.message = Some(message(fault, port, status.listen_timed_out));
+        let interval = if fault == PortFault::Refused { PROBE_INTERVAL } else { REQUEST_INTERVAL };
+        Some(now + if status.listen_timed_out { INTERVAL_AFTER_TIMEOUT } else { interval })
     });
     probes.min()
 }
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
-
     use stack_model::NodeId;
 
     use super::*;
@@ -80,7 +100,20 @@ mod tests {
     use crate::reconcile::plan::PlanInputs;
 
     #[test]
-    fn a_task_times_out_on_a_closed_port_and_is_probed_until_it_opens() {
+    fn a_task_times_out_on_a_faulty_port_and_is_probed_until_that_works() {
+        for fault in [PortFault::Refused, PortFault::Mismatch].map(Some) {
+            is_ready_after(&[(100, fault, false), (159, fault, false), (160, fault, true), (170, None, false)]);
+        }
+    }
+
+    #[test]
+    fn a_silent_task_is_ready_after_ten_seconds() {
+        let [refused, silent] = [PortFault::Refused, PortFault::Silent].map(Some);
+        is_ready_after(&[(100, refused, false), (155, silent, false), (164, silent, false), (165, silent, false)]);
+    }
+
+    /// Each step has a time in seconds, the result of the probe, and whether the task has timed out.
+    fn is_ready_after(steps: &[(u64, Option<PortFault>, bool)]) {
         let task = TaskId::from_bits(1);
         let want: Assignment = serde_json::from_value(serde_json::json!({
             "node": NodeId::from_bits(2),
@@ -91,7 +124,7 @@ mod tests {
                 "spec": {"container": {"image": {"reference": "web"}}},
                 "desired": "running",
                 "addresses": {"shop_default": ["10.0.0.2"]},
-                "awaited_ports": [80],
+                "awaited_ports": [{"port": 80}],
             }},
         }))
         .unwrap();
@@ -105,11 +138,10 @@ mod tests {
         };
         let mut have = Observed { containers: [(task, container)].into(), ..Observed::default() };
         let (mut memory, none) = (Memory::default(), BTreeSet::new());
-        for (seconds, refuses, has_timed_out) in
-            [(100, true, false), (159, true, false), (160, true, true), (170, false, false)]
-        {
-            assert_eq!(pending(&want, &have, &memory), [(task, "10.0.0.2:80".parse().unwrap())]);
-            have.refused_ports = refuses.then_some((task, 80)).into_iter().collect();
+        for (index, &(seconds, fault, has_timed_out)) in steps.iter().enumerate() {
+            let refuses = index + 1 < steps.len();
+            assert_eq!(pending(&want, &have, &memory), [(task, "10.0.0.2:80".parse().unwrap(), None)]);
+            have.port_faults = fault.map(|fault| (task, (fault, 80))).into_iter().collect();
             let now = Timestamp(seconds * 1000);
             let decided = pass(
                 &want,

@@ -174,7 +174,7 @@ impl<H: Host> Reconciler<H> {
             let ledger = self.ledger.lock().await;
             listeners::pending(ledger.assignment(), &have, ledger.memory())
         };
-        have.refused_ports = listeners::refused(&*self.host, pending).await;
+        have.port_faults = listeners::faults(&*self.host, pending).await;
         let now = now();
         let left = START_WITHOUT_CONTROLLER.saturating_sub(started.elapsed());
         let is_awaited = !self.contact.was_made();

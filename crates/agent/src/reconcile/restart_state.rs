@@ -97,6 +97,9 @@ pub struct TaskMemory {
     /// Since when only an awaited port keeps it from being ready.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub refuses_since: Option<Timestamp>,
+    /// Since when it accepts connections there without responding.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub silent_since: Option<Timestamp>,
 }
 
 impl TaskMemory {

@@ -15,6 +15,7 @@ use stack_engine::{Engine, RemoveOptions};
 use stack_images::registry::{Credentials, PullError};
 use stack_images::{Reach, Reference};
 use stack_model::alert::DiskUsage;
+use stack_model::ingress::BackendProtocol;
 use stack_model::inventory::AnonymousVolume;
 use stack_model::lifecycle::Hook;
 use stack_model::spec::{Image, PullPolicy};
@@ -28,11 +29,14 @@ use tokio::sync::broadcast::error::RecvError;
 use tokio_util::sync::CancellationToken;
 
 use crate::hooks;
+use crate::ingress::{Process, probe};
 use crate::labels::{TASK_LABEL, slot_of};
 use crate::network::encryption::encryption;
 use crate::network::names;
 use crate::network::overlay::{self, Underlay};
-use crate::reconcile::host::{Host, Observed, ObservedContainer, ObservedState, ObservedVolumes, StepFailure};
+use crate::reconcile::host::{
+    Host, Observed, ObservedContainer, ObservedState, ObservedVolumes, PortFault, StepFailure,
+};
 use crate::reconcile::networks::{HostNetworks, Networks};
 use crate::reconcile::plan::Step;
 use crate::runtime::docker_socket;
@@ -86,6 +90,7 @@ pub struct EngineHost {
     inventory: InventoryCache,
     recount: Recount,
     host_paths: HostPaths,
+    proxy: Option<Arc<Process>>,
 }
 
 impl EngineHost {
@@ -113,7 +118,14 @@ impl EngineHost {
             inventory,
             recount: Recount::default(),
             host_paths: HostPaths::default(),
+            proxy: None,
         }
+    }
+
+    /// The proxy probes the protocols of tasks.
+    #[must_use]
+    pub fn with_proxy(self, proxy: Arc<Process>) -> Self {
+        Self { proxy: Some(proxy), ..self }
     }
 
     /// The predecessor of a held task stops once that is prepared, and the leader may not know of a full disk yet.
@@ -407,8 +419,13 @@ impl Host for EngineHost {
         Observed { containers, inventory: self.inventory.get(&self.engine, used).await, ..Observed::default() }
     }
 
-    async fn accepts(&self, address: SocketAddr) -> bool {
-        matches!(tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await, Ok(Ok(_)))
+    async fn probe(&self, address: SocketAddr, protocol: Option<&BackendProtocol>) -> Option<PortFault> {
+        if !matches!(tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await, Ok(Ok(_))) {
+            return Some(PortFault::Refused);
+        }
+        let ca = protocol?.ca.as_ref().and_then(|id| self.files.content(id));
+        let mismatch = probe::is_mismatch(self.proxy.as_ref()?, address, protocol?, ca.as_ref()).await;
+        mismatch.map_or(Some(PortFault::Silent), |is_mismatch| is_mismatch.then_some(PortFault::Mismatch))
     }
 
     fn has_images(&self, task: &AssignedTask) -> bool {

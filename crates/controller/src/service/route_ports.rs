@@ -1,10 +1,11 @@
-//! Rejects a change that sends a working URL to a closed port of running tasks. No rollout would hold it back.
+//! Rejects a change that sends a working URL to a closed port of running tasks, or in the wrong protocol. No rollout would hold it back.
 
 use std::cell::LazyCell;
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use futures::future::join_all;
-use stack_api::ingress::{ProxyRequest, ProxyStatus};
+use stack_api::ingress::{ProxyRequest, ProxyStatus, TaskProbe};
 use stack_api::{ErrorCode, routes};
 use stack_model::ingress::{IngressRoute, serving_route};
 use stack_model::node::PROTOCOL_0_4;
@@ -24,7 +25,7 @@ const MAX_PROBES: usize = 3;
 struct Target<'a> {
     route: &'a IngressRoute,
     service: ServiceKey,
-    tasks: Vec<(&'a Node, SocketAddr)>,
+    tasks: Vec<(&'a Node, TaskProbe)>,
 }
 
 /// Pure. The new route that the visitors of an old one come to, directly or by a redirect.
@@ -36,7 +37,7 @@ fn successor<'a>(spec: &'a StackSpec, old: &IngressRoute) -> Option<&'a IngressR
     redirected.map_or(first, serving)
 }
 
-/// Pure. The working URLs that get another service or port.
+/// Pure. The working URLs that get another service, port or protocol.
 fn new_targets<'a>(state: &'a State, command: &'a Command) -> Vec<Target<'a>> {
     let (Command::PutStack { spec, .. } | Command::Release { spec, .. } | Command::EditStack { spec, .. }) = command
     else {
@@ -48,6 +49,10 @@ fn new_targets<'a>(state: &'a State, command: &'a Command) -> Vec<Target<'a>> {
     let routes = spec.services.iter().flat_map(|(name, new)| new.ingress.iter().map(move |route| (name, route)));
     let targets = routes.filter_map(|(name, route)| {
         let (service, port) = (ServiceKey { stack: spec.name.clone(), service: name.clone() }, route.port?);
+        let protocol = match route.options.backend_ca {
+            Some(_) => route.backend_protocol(&after.as_ref()?.ingress.services.get(&service)?.secrets),
+            None => route.backend_protocol(&BTreeMap::new()),
+        };
         let wider = serving_route(
             present.iter().map(|one| one.2).filter(|old| old.is_tcp() == route.is_tcp()),
             &route.host,
@@ -56,12 +61,15 @@ fn new_targets<'a>(state: &'a State, command: &'a Command) -> Vec<Target<'a>> {
         let is_affected = |&(key, routed, old, next): &(&ServiceKey, &RoutedService, &IngressRoute, _)| {
             // In an unfinished release, the old tasks may not have got the present port yet.
             (next == Some(route) || wider == Some(old))
-                && (old.upstream(key) != route.upstream(&service) || routed.is_in_transition())
+                && (old.upstream(key) != route.upstream(&service)
+                    || old.backend_protocol(&routed.secrets) != protocol
+                    || routed.is_in_transition())
                 && old.port.is_some()
                 && !state.alerts.refusing_upstreams.contains_key(&old.upstream(key))
         };
         present.iter().any(is_affected).then_some(())?;
         let version = &after.as_ref()?.services.get(&service)?.task_spec;
+        let ca = protocol.as_ref().and_then(|protocol| after.as_ref()?.contents.get(protocol.ca.as_ref()?));
         let stays = |task: &&Task| task.is_active() && task.status.ready && is_same_spec(&task.spec, version);
         let tasks = state.tasks_of(&service).filter(stays).filter_map(|task| {
             let node = state
@@ -70,15 +78,17 @@ fn new_targets<'a>(state: &'a State, command: &'a Command) -> Vec<Target<'a>> {
                 .filter(|node| state.is_up(node.id) && state.supports(node.id, PROTOCOL_0_4))?;
             let is_internal = |name: &String| state.networks.get(name).is_some_and(|network| network.spec.internal);
             let (_, addresses) = task.addresses.iter().min_by_key(|(name, _)| is_internal(name))?;
-            Some((node, SocketAddr::new(*addresses.first()?, port)))
+            let address = SocketAddr::new(*addresses.first()?, port);
+            Some((node, TaskProbe { address, protocol: protocol.clone(), ca: ca.cloned() }))
         });
         Some(Target { route, tasks: tasks.take(MAX_PROBES).collect(), service })
     });
     targets.collect()
 }
 
-async fn accepts(context: &Context, node: &Node, address: SocketAddr) -> Option<bool> {
-    let request = ProxyRequest { connect: Some(address), ..ProxyRequest::default() };
+async fn accepts(context: &Context, node: &Node, probe: TaskProbe) -> Option<bool> {
+    let address = probe.address;
+    let request = ProxyRequest { connect: Some(probe), ..ProxyRequest::default() };
     let status: ProxyStatus = proxies::ask(&context.store, node, routes::HOST_INGRESS, &request).await.ok()?;
     status.accepts.get(&address.to_string()).copied()
 }
@@ -86,15 +96,16 @@ async fn accepts(context: &Context, node: &Node, address: SocketAddr) -> Option<
 pub(super) async fn check(context: &Context, command: &Command) -> Result<(), Failure> {
     let state = context.store.state();
     for Target { route, service, tasks } in new_targets(&state, command) {
-        let probes: Vec<_> = tasks.into_iter().map(|(node, address)| accepts(context, node, address)).collect();
+        let probes: Vec<_> = tasks.into_iter().map(|(node, probe)| accepts(context, node, probe)).collect();
         if join_all(probes).await.into_iter().flatten().max() == Some(false) {
             let message = format!(
-                "this would break {}: no task of {} accepts connections",
+                "this would break {}: no task of {} accepts connections in its protocol",
                 route.url(),
                 route.upstream(&service)
             );
-            return Err(Failure::new(ErrorCode::Conflict, message)
-                .with_hint("correct `port`, or deploy it with a version that listens there"));
+            return Err(Failure::new(ErrorCode::Conflict, message).with_hint(
+                "correct `port`, `protocol`, `backend_ca` or `backend_name`, or deploy a version that suits them",
+            ));
         }
     }
     Ok(())

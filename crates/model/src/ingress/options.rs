@@ -40,7 +40,7 @@ impl RouteOptions {
 }
 
 /// What tasks speak on the port of a route.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum RouteProtocol {
     /// HTTP/1.1, and HTTP/2 for gRPC.

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use stack_model::ingress::{AwaitedPort, IngressRoute};
 use stack_model::node::PROTOCOL_0_4;
 use stack_model::{NodeId, Task};
 
@@ -15,7 +16,7 @@ pub(crate) fn awaited_ports(
     (key, service): Member<'_>,
     node: NodeId,
     stopped: Option<&Task>,
-) -> BTreeSet<u16> {
+) -> BTreeSet<AwaitedPort> {
     let is_newest = state.services.get(key).is_some_and(|newest| newest.version == service.version);
     let Some(routed) = state.ingress.services.get(key).filter(|_| is_newest && state.supports(node, PROTOCOL_0_4))
     else {
@@ -30,15 +31,21 @@ pub(crate) fn awaited_ports(
         (is_served || giver.is_some_and(|giver| state.tasks_of(giver).any(|task| serves(&task))))
             && !state.alerts.refusing_upstreams.contains_key(&route.upstream(key))
     });
-    routes.filter_map(|route| route.port).collect()
+    // That probe is a request, so an update with the same routes does without it.
+    let protocol = |route: &IngressRoute| route.backend_protocol(&routed.secrets).filter(|_| routed.is_in_transition());
+    routes.filter_map(|route| Some(AwaitedPort { port: route.port?, protocol: protocol(route) })).collect()
 }
 
-/// Correcting a route's port does not change the task's spec.
-pub(crate) fn awaits_former_port(service: &Service, task: &Task) -> bool {
-    let is_former = |port: &u16| service.spec.ingress.iter().all(|route| route.port != Some(*port));
+/// Correcting a route does not change the task's spec.
+pub(crate) fn awaits_former_port(state: &State, service: &Service, task: &Task) -> bool {
+    let protocol = |route: &IngressRoute| route.backend_protocol(&state.ingress.services.get(&task.service)?.secrets);
+    let is_former = |awaited: &AwaitedPort| {
+        let mut routes = service.spec.ingress.iter().filter(|route| route.port == Some(awaited.port));
+        !routes.any(|route| awaited.protocol.is_none() || awaited.protocol == protocol(route))
+    };
     !task.status.ready && task.was_ready_for.is_none() && task.awaited_ports.iter().any(is_former)
 }
 
-pub(crate) fn has_timed_out(service: &Service, task: &Task) -> bool {
-    task.status.listen_timed_out && task.is_active() && !awaits_former_port(service, task)
+pub(crate) fn has_timed_out(state: &State, service: &Service, task: &Task) -> bool {
+    task.status.listen_timed_out && task.is_active() && !awaits_former_port(state, service, task)
 }

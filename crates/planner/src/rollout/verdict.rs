@@ -276,7 +276,7 @@ fn failed_since(
     if status.failed > 0 {
         return Some(format!("{} of {} tasks of {} failed permanently", status.failed, status.desired, key.service));
     }
-    if let Some(task) = current_tasks(state, key, service).find(|task| listeners::has_timed_out(service, task)) {
+    if let Some(task) = current_tasks(state, key, service).find(|task| listeners::has_timed_out(state, service, task)) {
         return Some(format!("{} is not ready{}", located(state, task), because(task)));
     }
     let restart = service.spec.restart;

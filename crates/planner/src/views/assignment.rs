@@ -32,10 +32,10 @@ pub fn assignment(state: &State, node: NodeId) -> Assignment {
             _ => task.desired,
         };
         // The contents depend only on the task's assigned state, so they never change without a new generation.
-        for file in task.spec.files.iter().filter(|_| desired == DesiredState::Running) {
-            if let Some(content) = state.contents.get(&file.content) {
-                contents.insert(file.content.clone(), content.clone());
-            }
+        let roots = task.awaited_ports.iter().filter_map(|awaited| awaited.protocol.as_ref()?.ca.as_ref());
+        let needed = task.spec.files.iter().map(|file| &file.content).chain(roots.filter(|_| !task.newer));
+        for id in needed.filter(|_| desired == DesiredState::Running) {
+            contents.extend(state.contents.get(id).map(|content| (id.clone(), content.clone())));
         }
         tasks.insert(
             task.id,

@@ -1,6 +1,6 @@
 //! An update replaces no further task while a new one refuses the port of its route.
 
-use stack_model::ingress::IngressRoute;
+use stack_model::ingress::{AwaitedPort, IngressRoute, RouteProtocol};
 use stack_model::spec::FailureAction;
 use stack_model::{Phase, StackSpec, Task};
 use stack_testkit::cluster::Cluster;
@@ -11,6 +11,10 @@ use crate::releases::deployed;
 fn site(name: &str, web: &Service, tag: &str, port: u16) -> StackSpec {
     let web = web.clone().command(&[tag]).with(|spec| spec.ingress = vec![IngressRoute::new("a.test", port)]);
     stack("app", [(name, web)])
+}
+
+fn ports(task: &Task) -> Vec<u16> {
+    task.awaited_ports.iter().map(|awaited| awaited.port).collect()
 }
 
 /// The first task of the second version, which has this name and port 81.
@@ -42,7 +46,7 @@ fn a_port_is_awaited_if_another_task_serves_meanwhile() {
         ("web", web().replicas(2).parallelism(0), false),
         ("renamed", web().start_first(), true),
     ] {
-        assert_eq!(updated(name, &web).1.awaited_ports.contains(&81), is_awaited, "{name}: {:?}", web.spec());
+        assert_eq!(ports(&updated(name, &web).1).contains(&81), is_awaited, "{name}: {:?}", web.spec());
     }
 }
 
@@ -62,7 +66,7 @@ fn a_corrected_port_replaces_the_task_that_awaits_the_wrong_one() {
     cluster.decide();
     cluster.settle_over_time();
     assert!(cluster.all_run("app/web", "2") && cluster.status("app/web").converged);
-    assert_eq!(cluster.active("app/web")[0].awaited_ports, [80].into());
+    assert_eq!(ports(&cluster.active("app/web")[0]), [80]);
 }
 
 #[test]
@@ -77,7 +81,7 @@ fn a_second_release_does_not_replace_the_last_working_task() {
     cluster.deploy(site("web", &web, "3", 82));
     cluster.decide();
     let second = cluster.active("app/web").into_iter().max_by_key(|task| task.revision).unwrap();
-    assert_eq!((second.slot, second.awaited_ports), (first.slot, [82].into()));
+    assert_eq!((second.slot, ports(&second)), (first.slot, vec![82]));
 }
 
 #[test]
@@ -85,7 +89,12 @@ fn a_task_of_the_same_version_awaits_its_port_too() {
     let mut cluster = deployed(2, site("web", &service("web"), "1", 80));
     cluster.scale("app/web", 2);
     cluster.decide();
-    assert!(cluster.active("app/web").iter().any(|task| task.awaited_ports.contains(&80)));
+    assert!(
+        cluster
+            .active("app/web")
+            .iter()
+            .any(|task| task.awaited_ports.contains(&AwaitedPort { port: 80, protocol: None }))
+    );
 }
 
 #[test]
@@ -94,5 +103,24 @@ fn a_service_that_gets_a_site_through_a_wider_route_awaits_its_port() {
     let mut cluster = deployed(2, site("web", &web, "1", 80));
     cluster.deploy(stack("app", [("all", web.with(|spec| spec.ingress = vec![IngressRoute::new("*.test", 81)]))]));
     cluster.decide();
-    assert_eq!(cluster.active("app/all")[0].awaited_ports, [81].into());
+    assert_eq!(ports(&cluster.active("app/all")[0]), [81]);
+}
+
+#[test]
+fn a_changed_protocol_is_awaited_until_it_is_corrected() {
+    let web = service("web").start_first();
+    for name in ["web", "renamed"] {
+        let mut cluster = deployed(2, site("web", &web, "1", 80));
+        for protocol in [RouteProtocol::Https, RouteProtocol::H2c] {
+            let mut spec = site(name, &web, "2", 80);
+            spec.services.values_mut().for_each(|service| service.ingress[0].options.protocol = protocol);
+            cluster.deploy(spec);
+            cluster.decide();
+            let stopped = cluster.state.tasks.values().filter(|task| !task.is_active()).map(|task| task.id);
+            stopped.collect::<Vec<_>>().into_iter().for_each(|id| cluster.report_phase(id, Phase::Complete, "stopped"));
+            cluster.decide();
+            let new = cluster.active(&format!("app/{name}")).into_iter().max_by_key(|task| task.revision).unwrap();
+            assert_eq!(new.awaited_ports.first().unwrap().protocol.as_ref().unwrap().protocol, protocol, "{name}");
+        }
+    }
 }

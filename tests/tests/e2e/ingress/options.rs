@@ -98,7 +98,19 @@ fn old_tasks_keep_their_login_protocol_and_paths_until_they_are_replaced() {
     assert!(cluster.stack_ok(&["ingress", "ls"]).contains("shop/site:8080 (still shop/web:8080)"));
     deploy_ok(&cluster, &shop("3", update, &routes[..1], ""));
 
-    let file = shop("3", update, &["{host: shop.test, port: 8080, tls: none, protocol: h2c}"], "");
+    let wrong = ["{host: shop.test, port: 8080, tls: none, protocol: h2c}"];
+    let (code, output) = deploy(&cluster, &shop("3", update, &wrong, ""));
+    assert!(code != 0 && output.contains("this would break http://shop.test/"), "{output}");
+    cluster.stack_ok(&["deploy", "--detach", &cluster.file("shop.yml", &shop("5", update, &wrong, ""))]);
+    cluster.wait("a task that awaits its protocol", || {
+        let listed = text(&cluster.stack(&["ps"]));
+        listed.contains("does not speak the protocol").then_some(()).ok_or(listed)
+    });
+    assert_eq!(statuses(), ["200", "200"]);
+    deploy_ok(&cluster, &shop("5", update, &routes[..1], ""));
+
+    // No other task would serve meanwhile.
+    let file = shop("6", "{update_config: {order: stop-first, parallelism: 0}}", &wrong, "");
     assert!(cluster.stack(&["deploy", "--detach", &cluster.file("shop.yml", &file)]).status.success());
     cluster.wait("a report of the wrong protocol", || {
         let listed = text(&cluster.stack(&["ingress", "ls"]));
