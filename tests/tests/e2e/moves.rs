@@ -177,3 +177,28 @@ pub fn fail_move_to_own_copy(cluster: NamespacedCluster) {
     assert!(data(&cluster, to).join("row").exists());
     cluster.down();
 }
+
+#[test]
+fn a_drain_reports_the_first_write_of_a_replica_that_has_a_successor() {
+    let cluster = crate::cluster(3, 1, &[]);
+    std::fs::create_dir(cluster.scratch().join("site")).expect("created");
+    let _ = cluster.file("site/index.html", "shipped");
+    let file = r#"name: shop
+services:
+  web:
+    image: busybox:test
+    command: [sh, -c, "trap 'echo saved >/site/dump; exit 0' TERM; sleep 9999 & wait"]
+    volumes: [./site:/site]
+    deploy: {replicas: 2, placement: {max_replicas_per_node: 1}, update_config: {order: start-first}}
+"#;
+    cluster.stack_ok(&["deploy", &cluster.file("shop.yml", file)]);
+    let node = cluster.wait_ready("shop/web", 2)[0]["node"].as_str().expect("a node").to_owned();
+    let drain = cluster.stack(&["node", "drain", &node, "--move-volumes", "--wait"]);
+    let output = String::from_utf8_lossy(&drain.stderr);
+    assert!(drain.status.code() == Some(4) && output.contains("keeps its own copy of volume shop_site"), "{output}");
+    cluster.wait("a report of the copy", || {
+        let status = String::from_utf8_lossy(&cluster.stack(&["status"]).stdout).into_owned();
+        status.lines().any(|line| line.contains("shop_site") && line.contains(&node)).then_some(()).ok_or(status)
+    });
+    cluster.down();
+}

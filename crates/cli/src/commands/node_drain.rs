@@ -86,11 +86,7 @@ pub async fn finish_drain(
             output::progress(&format!("{service} stays on the node: its volume {} exists only there", volume.name));
         }
         if !is_movable(volume, node) {
-            let name = &volume.name;
-            output::data_warning(&format!(
-                "{node} keeps its own copy of volume {name}, which cannot be merged with another. `stack volume backup {name} FILE \
-                 --node {node}` saves it, and `stack volume rm {name} --node {node}` discards it"
-            ));
+            warn_of_copy(node, &volume.name);
         } else if !volume.bound.contains_key(node) {
             output::progress(&format!("volume {} exists only on this node and is not moved", volume.name));
         }
@@ -166,10 +162,36 @@ pub async fn finish_drain(
     check_carried(client, node, &carried).await?;
     wait_for_images(client, node).await?;
     wait_for_standbys(client, node, timeouts).await?;
+    check_late_writes(client, node, &staying, move_volumes).await?;
     match failing(&evictions, replicas) {
         Some(eviction) => Err(Failure::new(ExitCode::NotConverged, line(eviction))),
         None => Ok(ExitCode::Done),
     }
+}
+
+fn warn_of_copy(node: &str, name: &str) {
+    output::data_warning(&format!(
+        "{node} keeps its own copy of volume {name}, which cannot be merged with another. `stack volume backup {name} FILE \
+         --node {node}` saves it, and `stack volume rm {name} --node {node}` discards it"
+    ));
+}
+
+/// Reports the copies whose first write came while a replica was leaving. `known` are those from before.
+async fn check_late_writes(
+    client: &Client,
+    node: &str,
+    known: &[VolumeView],
+    move_volumes: bool,
+) -> Result<(), Failure> {
+    let mut late = binding(client, node).await;
+    late.retain(|volume| {
+        volume.anonymous.is_none() && !is_movable(volume, node) && known.iter().all(|other| other.name != volume.name)
+    });
+    late.iter().for_each(|volume| warn_of_copy(node, &volume.name));
+    late.first().filter(|_| move_volumes).map_or(Ok(()), |volume| {
+        let message = format!("volume {} was not moved: a replica first wrote to it while it left {node}", volume.name);
+        Err(Failure::new(ExitCode::NotConverged, message))
+    })
 }
 
 /// Fails if a task has left without its anonymous volume, because the node went down before that had moved.

@@ -76,6 +76,17 @@ pub(crate) fn note_status(state: &mut State, id: TaskId, before: &TaskStatus) {
             }
         }
         note_volume(state, &task, name);
+        // One of several replicas may have a successor by now, and the record must not hide that this has another copy.
+        let is_free = state.services.get(&task.service).is_some_and(|service| !is_alone(service));
+        let successor = state.tasks_in(&task.service, task.slot).find(|new| {
+            new.revision > task.revision
+                && new.is_active()
+                && new.status.phase == Phase::Running
+                && has(&new.spec, name, new.slot)
+        });
+        if let Some(new) = successor.filter(|_| is_free && state.controllers_support(PROTOCOL_0_4)).cloned() {
+            note(state, &new, false);
+        }
     }
 }
 
