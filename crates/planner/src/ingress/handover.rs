@@ -72,7 +72,10 @@ impl Predecessor {
         let tasks = || state.tasks_of(&self.service);
         let is_same =
             |task: &Task| self.had_route(task.spec_version, since) && is_same_spec(&task.spec, &service.task_spec);
-        if !self.had_route(service.version, since) && tasks().any(is_same) {
+        // The history also has tasks from before the service got the route, and a rollback returns to their version.
+        let earlier = tasks().filter(|task| task.spec_version != service.version);
+        let last = earlier.max_by_key(|task| (task.is_active(), task.ended_at.is_none(), task.ended_at));
+        if !self.had_route(service.version, since) && tasks().filter(|task| task.is_active()).chain(last).any(is_same) {
             self.restarts.insert(service.version);
         }
         let (had_route, later): (Vec<_>, _) = tasks().partition(|task| self.had_route(task.spec_version, since));

@@ -7,7 +7,7 @@ use stack_model::lifecycle::{Dependency, DependencyCondition};
 use stack_model::release::ReleaseOutcome::Succeeded;
 use stack_model::release::RolloutAction;
 use stack_model::spec::{FailureAction, NetworkAttachment, NetworkSpec, VolumeSpec};
-use stack_model::{EndpointState, Phase, StackSpec};
+use stack_model::{EndpointState, Phase, StackSpec, Task};
 use stack_planner::ingress::document;
 use stack_planner::rollout::verdict::held_back;
 use stack_planner::{Command, network_document};
@@ -87,6 +87,38 @@ fn a_port_and_a_route_that_move_reach_no_task_of_the_wrong_version() {
         }
         assert_eq!(reached(&cluster, 9000), only("public:2"), "{name}");
         assert!(cluster.state.ingress.services.values().all(|routed| routed.handovers.is_empty()), "{name}");
+    }
+}
+
+#[test]
+fn a_swap_that_is_undone_reaches_no_task_of_the_wrong_version() {
+    let old = stack("app", [("a", public("public:1", 9000)), ("b", public("secret:1", 9001))]);
+    let new = stack("app", [("a", public("secret:2", 9001)), ("b", public("public:2", 9000))]);
+    for (turns, slow) in [1, 2, 3, 5, 8, 60].into_iter().flat_map(|turns| [(turns, "app/a"), (turns, "app/b")]) {
+        let mut cluster = deployed(2, old.clone());
+        for (release, spec) in [&new, &old, &new, &old].into_iter().enumerate() {
+            cluster.deploy(spec.clone());
+            let since = cluster.state.revision;
+            for turn in 0..turns {
+                cluster.turn();
+                // One service is slow to start.
+                let is_slow = |task: &&Task| task.service == key(slow) && task.revision > since && turn < 20;
+                let is_due = |task: &&Task| !is_slow(task) && !task.status.phase.is_terminal();
+                for task in Vec::from_iter(cluster.state.tasks.values().filter(is_due).cloned()) {
+                    cluster.say(task.id, |status| match (task.is_active(), task.held) {
+                        (true, true) => status.prepared = true,
+                        (true, false) => (status.phase, status.ready) = (Phase::Running, true),
+                        (false, _) => (status.phase, status.ready) = (Phase::Complete, false),
+                    });
+                }
+                let found = reached(&cluster, 9000);
+                let is_right = found.iter().flatten().all(|image| image.starts_with("public"));
+                assert!(is_right, "release {release}, turn {turn} of {turns}, {slow} is slow: {found:?}");
+                cluster.pass(1000);
+            }
+        }
+        cluster.settle_over_time();
+        assert_eq!(reached(&cluster, 9000), only("public:1"));
     }
 }
 
