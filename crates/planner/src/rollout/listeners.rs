@@ -33,7 +33,10 @@ pub(crate) fn awaited_ports(
     });
     // That probe is a request, so an update with the same routes does without it.
     let protocol = |route: &IngressRoute| route.backend_protocol(&routed.secrets).filter(|_| routed.is_in_transition());
-    routes.filter_map(|route| Some(AwaitedPort { port: route.port?, protocol: protocol(route) })).collect()
+    let ports: BTreeSet<_> = routes.map(|route| route.port).collect();
+    // A retained route has another host name, and `awaits_former_port` knows only the declared ones.
+    let declared = service.spec.ingress.iter().filter(|route| ports.contains(&route.port));
+    declared.filter_map(|route| Some(AwaitedPort { port: route.port?, protocol: protocol(route) })).collect()
 }
 
 /// Correcting a route does not change the task's spec.

@@ -124,3 +124,15 @@ fn a_changed_protocol_is_awaited_until_it_is_corrected() {
         }
     }
 }
+
+#[test]
+fn a_protected_name_that_falls_to_a_wildcard_does_not_keep_replacing_the_new_task() {
+    let with_route = |tag, route: IngressRoute| {
+        stack("app", [("web", service("web").replicas(2).command(&[tag]).with(|spec| spec.ingress = vec![route]))])
+    };
+    let protected = IngressRoute { allow: vec!["192.0.2.0/24".parse().unwrap()], ..IngressRoute::new("x.a.test", 80) };
+    let mut cluster = deployed(2, with_route("1", protected));
+    cluster.deploy(with_route("2", IngressRoute::new("*.a.test", 80)));
+    cluster.settle_over_time();
+    assert!(cluster.all_run("app/web", "2"));
+}
