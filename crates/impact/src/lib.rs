@@ -7,4 +7,5 @@ pub mod events;
 pub mod origin;
 pub mod removal;
 pub mod restored;
+pub mod substitutes;
 pub mod watchers;

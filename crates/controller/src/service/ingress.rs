@@ -218,7 +218,7 @@ pub async fn document(
     .await?;
     let document = state.map(|state| {
         let mut document = ingress::document_for(&state, node);
-        ingress::substitutes::fill(&state, &mut document, context.store.time(), x509::inspect);
+        stack_impact::substitutes::fill(&state, &mut document, context.store.time(), x509::inspect);
         document
     });
     Ok(IngressResponse { document })

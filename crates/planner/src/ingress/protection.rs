@@ -48,7 +48,8 @@ const fn has_login(route: &IngressRoute) -> bool {
     route.basic_auth.is_some() || route.options.forward_auth.is_some()
 }
 
-pub(super) const fn is_protected(route: &IngressRoute) -> bool {
+#[must_use]
+pub const fn is_protected(route: &IngressRoute) -> bool {
     has_login(route) || !route.allow.is_empty()
 }
 

@@ -1,15 +1,13 @@
-//! Pure. How a host name is served until its own certificate exists: with any other valid one, or as it was before.
+//! Pure. Records how a host name was served, until its new certificate exists.
 
-use std::cell::LazyCell;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
-use stack_model::ingress::{IngressDocument, IngressRoute, ServedRoute, Tls, serving_route, wildcard_of};
-use stack_model::{Content, ServiceKey, StackName, Timestamp};
+use stack_model::ingress::{IngressRoute, Tls, serving_route, wildcard_of};
+use stack_model::{Content, ServiceKey, Timestamp};
 
 use super::certificates::Issuer;
-use super::protection::is_protected;
-use super::{Ingress, certificate, certificate_in};
+use super::{Ingress, certificate};
 use crate::shared_map::sides;
 use crate::state::State;
 
@@ -22,11 +20,13 @@ pub enum FormerTls {
     Passthrough(ServiceKey, Box<IngressRoute>),
 }
 
-fn issued<'a>(ingress: &'a Ingress, issuer: Issuer, host: &str, now: Timestamp) -> Option<&'a Content> {
+#[must_use]
+pub fn issued<'a>(ingress: &'a Ingress, issuer: Issuer, host: &str, now: Timestamp) -> Option<&'a Content> {
     ingress.records(issuer).get(host)?.issued.as_ref().filter(|issued| issued.not_after > now).map(|issued| &issued.pem)
 }
 
-fn is_waiting(ingress: &Ingress, route: &IngressRoute, now: Timestamp) -> bool {
+#[must_use]
+pub fn is_waiting(ingress: &Ingress, route: &IngressRoute, now: Timestamp) -> bool {
     Issuer::of(&route.tls).is_some_and(|issuer| issued(ingress, issuer, &route.host, now).is_none())
 }
 
@@ -57,79 +57,8 @@ pub(super) fn track(before: &State, state: &mut State) {
     let waiting = state.ingress.routes().filter(|(.., route)| is_waiting(&state.ingress, route, state.time));
     let names: BTreeSet<String> =
         waiting.flat_map(|(.., route)| [route.host.clone(), wildcard_of(&route.host)]).collect();
-    state.ingress.former_tls = former.into_iter().filter(|(host, _)| names.contains(host)).collect();
-}
-
-/// Returns the names of a certificate, and its expiry.
-type Inspect = fn(&Content) -> Option<(Vec<String>, Timestamp)>;
-
-pub fn fill(state: &State, document: &mut IngressDocument, now: Timestamp, inspect: Inspect) {
-    let ingress = &state.ingress;
-    let of_secrets = LazyCell::new(|| {
-        let former = ingress.former_tls.values().filter_map(|tls| match tls {
-            FormerTls::Certificate(pem) => Some(pem.clone()),
-            FormerTls::Plain | FormerTls::Passthrough(..) => None,
-        });
-        let current = ingress.routes().filter(|(.., route)| matches!(route.tls, Tls::Secret { .. }));
-        let mut by_name = BTreeMap::new();
-        for pem in current.filter_map(|(_, routed, route)| certificate(state, routed, route)).chain(former) {
-            let names = inspect(&pem).filter(|(_, end)| *end > now).into_iter().flat_map(|(names, _)| names);
-            by_name.extend(names.map(|name| (name, pem.clone())));
-        }
-        by_name
-    });
-    for route in
-        document.routes.iter_mut().map(|served| &mut served.route).filter(|route| is_waiting(ingress, route, now))
-    {
-        let names = [route.host.clone(), wildcard_of(&route.host)];
-        let of = |issuer| names.iter().find_map(|name| issued(ingress, issuer, name, now));
-        let substitute = of(Issuer::Acme).or_else(|| names.iter().find_map(|name| of_secrets.get(name)));
-        if !route.is_tcp() && ingress.former_tls.get(&route.host) == Some(&FormerTls::Plain) {
-            route.tls = Tls::None;
-        } else if let Some(pem) = substitute.or_else(|| of(Issuer::Internal)) {
-            document.certificates.insert(route.host.clone(), pem.clone());
-        }
-    }
-    let has_expired = |pem: &Content| inspect(pem).is_some_and(|(_, end)| end <= now);
-    for (key, _, route) in ingress.routes().filter(|(.., route)| matches!(route.tls, Tls::Secret { .. })) {
-        let Some(served) = document.certificates.get_mut(&route.host).filter(|pem| has_expired(pem)) else { continue };
-        // An abort has undone its renewal. An earlier certificate may have been replaced because its key leaked.
-        let later = history(state, &key.stack, &route.host).skip_while(|pem| pem != served);
-        let renewed = later.filter(|pem| !has_expired(pem)).last();
-        if let Some(pem) = renewed.or_else(|| issued(ingress, Issuer::Acme, &route.host, now).cloned()) {
-            *served = pem;
-        }
-    }
-    for tls in ingress.former_tls.values() {
-        if let FormerTls::Passthrough(service, route) = tls {
-            pass_through(document, service, route);
-        }
-    }
-}
-
-/// The certificates that a name got from secrets in the earlier versions of its stack, the oldest first.
-fn history(state: &State, stack: &StackName, host: &str) -> impl Iterator<Item = Content> {
-    state.stacks.get(stack).into_iter().flat_map(|stack| &stack.versions).filter_map(move |version| {
-        let spec = version.spec.as_ref()?;
-        let routes = spec.services.values().flat_map(|service| &service.ingress);
-        routes.filter(|route| route.host == host).find_map(|route| certificate_in(state, spec, route))
-    })
-}
-
-/// Not if that would bypass an access rule.
-fn pass_through(document: &mut IngressDocument, service: &ServiceKey, former: &IngressRoute) {
-    let of_host = || document.routes.iter().enumerate().filter(|(_, served)| served.route.host == former.host);
-    let is_unfit = |route: &IngressRoute| is_protected(route) || route.tls == Tls::Passthrough;
-    let Some((index, new)) = of_host().find(|(_, served)| served.service.stack == service.stack) else { return };
-    if document.certificates.contains_key(&former.host) || of_host().any(|(_, served)| is_unfit(&served.route)) {
-        return;
-    }
-    let (service, route) = (service.clone(), former.clone());
-    let served =
-        ServedRoute { service, route, previous: None, older: Vec::new(), excluded: BTreeSet::new(), ..new.clone() };
-    // Routes refer to each other by their positions.
-    match document.routes.get_mut(index).filter(|new| new.route.is_tcp()) {
-        Some(new) => *new = served,
-        None => document.routes.push(served),
-    }
+    let is_needed = |(host, tls): &(String, FormerTls)| {
+        names.contains(host) || (matches!(tls, FormerTls::Certificate(_)) && names.contains(&wildcard_of(host)))
+    };
+    state.ingress.former_tls = former.into_iter().filter(is_needed).collect();
 }

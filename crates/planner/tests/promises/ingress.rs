@@ -1,10 +1,11 @@
 //! Routes: who owns a host name, how every host reaches the tasks, and which certificates are ordered.
 
+use stack_impact::substitutes;
 use stack_model::ingress::{Challenge, ForwardAuth, IngressRoute, RouteProtocol, Tls};
 use stack_model::release::RolloutAction;
 use stack_model::{Availability, Content, ContentId, Phase, Readiness, SharedFile, StackSpec, Timestamp};
 use stack_planner::ingress::certificates::{CertificateChange, CertificateRecord, Issued, Issuer, Work, schedule};
-use stack_planner::ingress::{IngressChange, document, document_for, substitutes};
+use stack_planner::ingress::{IngressChange, document, document_for};
 use stack_planner::{Command, Rejected};
 use stack_testkit::cluster::{Cluster, node};
 use stack_testkit::specs::{service, stack, stack_name};
@@ -155,6 +156,10 @@ fn a_name_is_served_as_before_until_it_has_its_certificate() {
     ["b.a.test", "a.plain.test"].into_iter().for_each(|host| issue(&mut cluster, host));
     assert_eq!(served(&cluster), ["acme b.a.test", "acme a.plain.test", "acme -"]);
     assert!(cluster.state.ingress.former_tls.is_empty());
+    cluster.deploy(with_routes(&[route("*.plain.test")]));
+    assert_eq!(served(&cluster), ["acme -", "acme a.plain.test"]);
+    issue(&mut cluster, "*.plain.test");
+    assert_eq!(served(&cluster), ["acme *.plain.test"]);
 }
 
 #[test]

@@ -1,0 +1,116 @@
+//! Pure. How a host name is served until its own certificate exists: with any other valid one, or as it was before.
+
+use std::cell::LazyCell;
+use std::collections::{BTreeMap, BTreeSet};
+
+use stack_model::ingress::{IngressDocument, IngressRoute, ServedRoute, Tls, wildcard_of};
+use stack_model::{Content, ServiceKey, StackName, Timestamp};
+use stack_planner::State;
+use stack_planner::ingress::certificates::Issuer;
+use stack_planner::ingress::protection::is_protected;
+use stack_planner::ingress::substitutes::{FormerTls, is_waiting, issued};
+use stack_planner::ingress::{certificate, certificate_in};
+
+/// Returns the names of a certificate, and its expiry.
+type Inspect = fn(&Content) -> Option<(Vec<String>, Timestamp)>;
+
+pub fn fill(state: &State, document: &mut IngressDocument, now: Timestamp, inspect: Inspect) {
+    let ingress = &state.ingress;
+    let of_secrets = LazyCell::new(|| {
+        let former = ingress.former_tls.values().filter_map(|tls| match tls {
+            FormerTls::Certificate(pem) => Some(pem.clone()),
+            FormerTls::Plain | FormerTls::Passthrough(..) => None,
+        });
+        let current = ingress.routes().filter(|(.., route)| matches!(route.tls, Tls::Secret { .. }));
+        let mut by_name = BTreeMap::new();
+        for pem in current.filter_map(|(_, routed, route)| certificate(state, routed, route)).chain(former) {
+            let names = inspect(&pem).filter(|(_, end)| *end > now).into_iter().flat_map(|(names, _)| names);
+            by_name.extend(names.map(|name| (name, pem.clone())));
+        }
+        by_name
+    });
+    for route in
+        document.routes.iter_mut().map(|served| &mut served.route).filter(|route| is_waiting(ingress, route, now))
+    {
+        let names = [route.host.clone(), wildcard_of(&route.host)];
+        let of = |issuer| names.iter().find_map(|name| issued(ingress, issuer, name, now));
+        let substitute = of(Issuer::Acme).or_else(|| names.iter().find_map(|name| of_secrets.get(name)));
+        if !route.is_tcp() && ingress.former_tls.get(&route.host) == Some(&FormerTls::Plain) {
+            route.tls = Tls::None;
+        } else if let Some(pem) = substitute.or_else(|| of(Issuer::Internal)) {
+            document.certificates.insert(route.host.clone(), pem.clone());
+        }
+    }
+    let is_bare = |route: &&IngressRoute| {
+        route.host.starts_with("*.")
+            && is_waiting(ingress, route, now)
+            && !document.certificates.contains_key(&route.host)
+    };
+    let wildcards = document.routes.iter().map(|served| &served.route).filter(is_bare);
+    let wildcards: BTreeMap<_, _> = wildcards.map(|route| (route.host.clone(), route.path.clone())).collect();
+    if !wildcards.is_empty() {
+        let of = |issuer| {
+            ingress.records(issuer).keys().filter_map(move |name| Some((name, issued(ingress, issuer, name, now)?)))
+        };
+        cover_former_names(document, &wildcards, of(Issuer::Acme).chain(&*of_secrets).chain(of(Issuer::Internal)));
+    }
+    let has_expired = |pem: &Content| inspect(pem).is_some_and(|(_, end)| end <= now);
+    for (key, _, route) in ingress.routes().filter(|(.., route)| matches!(route.tls, Tls::Secret { .. })) {
+        let Some(served) = document.certificates.get_mut(&route.host).filter(|pem| has_expired(pem)) else { continue };
+        // An abort has undone its renewal. An earlier certificate may have been replaced because its key leaked.
+        let later = history(state, &key.stack, &route.host).skip_while(|pem| pem != served);
+        let renewed = later.filter(|pem| !has_expired(pem)).last();
+        if let Some(pem) = renewed.or_else(|| issued(ingress, Issuer::Acme, &route.host, now).cloned()) {
+            *served = pem;
+        }
+    }
+    for tls in ingress.former_tls.values() {
+        if let FormerTls::Passthrough(service, route) = tls {
+            pass_through(document, service, route);
+        }
+    }
+}
+
+/// A name that has fallen to a wildcard without a certificate keeps its own. `wildcards` has a path of each; the best certificates
+/// come first.
+fn cover_former_names<'a>(
+    document: &mut IngressDocument,
+    wildcards: &BTreeMap<String, String>,
+    certificates: impl Iterator<Item = (&'a String, &'a Content)>,
+) {
+    for (name, pem) in certificates {
+        if let Some(path) = wildcards.get(&wildcard_of(name))
+            && document.routes.iter().all(|served| served.route.host != *name)
+            && document.split_off(name, path).is_some()
+        {
+            document.certificates.insert(name.clone(), pem.clone());
+        }
+    }
+}
+
+/// The certificates that a name got from secrets in the earlier versions of its stack, the oldest first.
+fn history(state: &State, stack: &StackName, host: &str) -> impl Iterator<Item = Content> {
+    state.stacks.get(stack).into_iter().flat_map(|stack| &stack.versions).filter_map(move |version| {
+        let spec = version.spec.as_ref()?;
+        let routes = spec.services.values().flat_map(|service| &service.ingress);
+        routes.filter(|route| route.host == host).find_map(|route| certificate_in(state, spec, route))
+    })
+}
+
+/// Not if that would bypass an access rule.
+fn pass_through(document: &mut IngressDocument, service: &ServiceKey, former: &IngressRoute) {
+    let of_host = || document.routes.iter().enumerate().filter(|(_, served)| served.route.host == former.host);
+    let is_unfit = |route: &IngressRoute| is_protected(route) || route.tls == Tls::Passthrough;
+    let Some((index, new)) = of_host().find(|(_, served)| served.service.stack == service.stack) else { return };
+    if document.certificates.contains_key(&former.host) || of_host().any(|(_, served)| is_unfit(&served.route)) {
+        return;
+    }
+    let (service, route) = (service.clone(), former.clone());
+    let served =
+        ServedRoute { service, route, previous: None, older: Vec::new(), excluded: BTreeSet::new(), ..new.clone() };
+    // Routes refer to each other by their positions.
+    match document.routes.get_mut(index).filter(|new| new.route.is_tcp()) {
+        Some(new) => *new = served,
+        None => document.routes.push(served),
+    }
+}
