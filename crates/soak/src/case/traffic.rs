@@ -18,6 +18,10 @@ pub enum Event {
     Release(usize),
     /// A new version whose route has a port that it does not listen on. It is aborted.
     WrongPort,
+    /// The same with a protocol that it does not speak.
+    WrongProtocol,
+    /// A public and a private service of another stack swap their roles, and are rolled back.
+    Swap,
     /// The private service gets new addresses this many times.
     Churn(usize),
     Drain(usize),
@@ -28,15 +32,14 @@ pub enum Event {
 
 pub fn generate(seed: u64) -> Vec<Incident> {
     let mut random = Random(seed);
-    let event = |_| match random.below(10) {
+    let event = |_| match random.below(12) {
         0..=2 => Event::Release(1 + random.below(3)),
         3..=4 => Event::Churn(1 + random.below(5)),
         5 => Event::Drain(1 + random.below(4)),
         6..=8 => {
             Event::Fail(1 + random.below(4), random.pick(&[Failure::PowerCut, Failure::DeadDaemon, Failure::Partition]))
         }
-        _ if random.below(2) == 0 => Event::WrongPort,
-        _ => Event::Recover,
+        _ => random.pick(&[Event::WrongPort, Event::WrongProtocol, Event::Swap, Event::Recover]),
     };
     (0..10).map(event).map(Incident::Traffic).collect()
 }

@@ -37,6 +37,26 @@ networks: {default: {ipam: {config: [{subnet: 10.99.0.0/27}]}}}
 END
     stack deploy -n shop shop.yml --stable 0s "${@:3}"
 }
+# release_roles PUBLIC PRIVATE: the private service is ready first.
+release_roles() {
+    role() {
+        echo "{$box, command: [sh, -c, 'sleep $2; echo $1 >/index.html; exec busybox httpd -f -h /'],
+    deploy: {replicas: 2, update_config: {order: start-first, monitor: 1s}}, x-stack-ingress: [{host: $1.roles.test, port: 80, tls: none}]}"
+    }
+    printf 'services:\n  %s: %s\n  %s: %s\n' "$1" "$(role one 4)" "$2" "$(role private 0)" >roles.yml
+    stack deploy -n roles roles.yml --stable 0s
+}
+# watching_roles COMMAND...: logs the responses of the public name meanwhile. Only wrong ones count.
+watching_roles() {
+    local host address
+    "$@" &
+    while kill -0 $! 2>/dev/null && sleep 0.2; do
+        while read -r host address; do
+            echo "$host route one all all $(curl -sf --noproxy '*' -m 0.5 -H 'Host: one.roles.test' "http://$address/")"
+        done <"$WORK/traffic/hosts" >>"$WORK/traffic/log"
+    done
+    wait $!
+}
 has_healed() { has_left "$1" && stack services --format json | jq -e 'all(.converged)' >/dev/null; }
 
 # Each host without an excuse answers in each way, for both services.

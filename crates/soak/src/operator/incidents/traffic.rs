@@ -7,9 +7,15 @@ impl OnCall<'_> {
     pub(super) fn under_traffic(&mut self, event: Event) -> Result<(), End> {
         match event {
             Event::Release(replicas) => self.check("4-release", &format!("release_sites {replicas}"))?,
-            Event::WrongPort => {
-                self.must("release_sites 2 81 --detach && sleep 10")?;
+            Event::WrongPort | Event::WrongProtocol => {
+                let port = if event == Event::WrongPort { "81" } else { "'80, protocol: h2c'" };
+                self.must(&format!("release_sites 2 {port} --detach && sleep 10"))?;
                 self.check("4-release", "stack rollout abort shop")?;
+            }
+            Event::Swap => {
+                self.check("4-release", "release_roles a b")?;
+                self.check("4-release", "watching_roles release_roles b a")?;
+                self.check("4-release", "watching_roles stack rollback roles")?;
             }
             Event::Churn(times) => {
                 (0..times).try_for_each(|_| self.check("4-release", "stack restart shop/private"))?
