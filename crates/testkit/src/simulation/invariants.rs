@@ -255,8 +255,10 @@ impl World {
         self.state.services.iter().any(|(key, service)| {
             // Between two attempts, the task of an old version that hosts reject is not active.
             let is_kept = |task: &Task| task.is_active() || task.status.phase == stack_model::Phase::Rejected;
+            let stands_in = |task| stack_planner::renames::stood_in_for(&self.state, task).any(|new| new == key);
             service.unplaced.is_some()
-                && self.state.tasks_of(key).any(|task| is_kept(task) && task.spec != service.task_spec)
+                && (self.state.tasks_of(key).any(|task| is_kept(task) && task.spec != service.task_spec)
+                    || self.state.tasks.values().any(stands_in))
         })
     }
 

@@ -45,7 +45,7 @@ fn play(faults: bool, seeds: impl Iterator<Item = u64>) -> Summary {
 
 #[test]
 fn clusters_recover_from_all_faults() {
-    let total = play(true, seeds(100).chain(regressions(&[458, 570])));
+    let total = play(true, seeds(100).chain(regressions(&[458, 570, 582])));
     println!("{total:?}");
     if from_environment("SIMULATION_SEED").is_none() {
         assert!(total.faults > seeds(100).end * 3 && total.skipped > 0, "the seeds are too tame: {total:?}");
