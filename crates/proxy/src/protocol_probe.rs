@@ -114,9 +114,8 @@ pub async fn is_mismatch(probe: &ProtocolProbe, address: SocketAddr) -> Option<b
         return Some(true);
     }
     // The reverse is no fault: a route for HTTP/1 also serves gRPC.
-    let is_http1 =
-        own.http2 && outcome == Outcome::Closed && responds(protocol::Transport { http2: false, ..own.clone() }).await;
-    Some(is_http1)
+    let http1 = protocol::Transport { http2: false, ..own.clone() };
+    Some(own.http2 && outcome == Outcome::Closed && matches!(attempt(&http1).await?, Outcome::Response(_)))
 }
 
 async fn request(config: &protocol::Transport, host: &str, address: SocketAddr) -> Option<Outcome> {
