@@ -8,6 +8,7 @@ mod context;
 mod dev;
 mod failure;
 mod help;
+mod lookup;
 mod origin;
 mod output;
 mod progress;

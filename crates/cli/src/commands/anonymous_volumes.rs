@@ -13,6 +13,7 @@ use stack_model::ServiceKey;
 use stack_model::inventory::AnonymousMount;
 use stack_model::spec::{Mount, MountSource};
 
+use crate::lookup;
 use crate::output;
 
 const TIMEOUT: Duration = Duration::from_secs(2);
@@ -92,7 +93,8 @@ impl AnonymousVolumes {
         if known.is_empty() {
             return;
         }
-        let volumes: Vec<VolumeView> = client.invoke(routes::VOLUMES, &[], TIMEOUT).await.unwrap_or_default();
+        let volumes: Vec<VolumeView> =
+            lookup::for_warnings(client.invoke(routes::VOLUMES, &[], TIMEOUT).await).unwrap_or_default();
         // The controller has warned about those that another mount covers, and lists no service for them.
         for volume in volumes.iter().filter(|volume| !volume.services.is_empty() && !volume.only_on.is_empty()) {
             if let Some(mount) = volume.anonymous.as_ref().filter(|mount| after.has_dropped(&self, mount)) {

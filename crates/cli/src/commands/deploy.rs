@@ -29,6 +29,7 @@ use crate::commands::status::warn_about_data;
 use crate::commands::unconfirmed::Unconfirmed;
 use crate::commands::wait::{Follower, Goal, wait_for, wait_until_stopped};
 use crate::failure::{ExitCode, Failure};
+use crate::lookup;
 use crate::output::{self, Format};
 use crate::progress::Progress;
 use crate::request::{Session, Timeouts};
@@ -306,7 +307,8 @@ pub async fn scale(
     if !written.changed {
         output::progress("nothing to change");
     }
-    let services: Vec<ServiceView> = client.invoke(routes::SERVICES, &[], timeouts.quick()).await.unwrap_or_default();
+    let services: Vec<ServiceView> =
+        lookup::for_warnings(client.invoke(routes::SERVICES, &[], timeouts.quick()).await).unwrap_or_default();
     for ServiceView { key, .. } in services.iter().filter(|service| service.stopped && asked.contains(&service.key)) {
         output::warning(&format!("{key} is stopped, so its replicas run only after `stack start {key}`"));
     }

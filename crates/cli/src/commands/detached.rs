@@ -4,15 +4,15 @@ use stack_api::views::VolumeView;
 use stack_api::{Client, routes};
 use stack_model::StackSpec;
 
+use crate::lookup;
 use crate::output;
 use crate::request::QUICK;
 
 /// The names of the volumes of a release. That of a volume for each replica may lack the number.
 pub(super) struct ReleaseVolumes(Vec<String>);
 
-/// They only serve for warnings, so an error leaves none.
 async fn volumes(client: &Client) -> Vec<VolumeView> {
-    client.invoke(routes::VOLUMES, &[], QUICK).await.unwrap_or_default()
+    lookup::for_warnings(client.invoke(routes::VOLUMES, &[], QUICK).await).unwrap_or_default()
 }
 
 fn is_mounted(volume: &VolumeView, stack: &str) -> bool {

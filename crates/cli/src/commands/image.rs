@@ -19,6 +19,7 @@ use crate::arguments::ImageCommand;
 use crate::commands::transfers::Transfers;
 use crate::commands::{image_maintenance, image_push};
 use crate::failure::{ExitCode, Failure, chain};
+use crate::lookup;
 use crate::output::{self, Format};
 use crate::request::{QUICK, SLOW, Session, nodes_for};
 
@@ -90,7 +91,7 @@ pub async fn run(session: &Session, command: ImageCommand) -> Result<ExitCode, F
             }
             // Older clusters have no built-in registry.
             let kept: Vec<ClusterImageView> = match everywhere {
-                true => client.invoke(routes::IMAGES, &[], QUICK).await.unwrap_or_default(),
+                true => lookup::list(&client, routes::IMAGES).await?,
                 false => Vec::new(),
             };
             let found = rows.iter().map(|row| (row.node.as_str(), &row.image));

@@ -13,6 +13,7 @@ use stack_model::Digest;
 use crate::arguments::{ImageTokenCommand, TrustCommand};
 use crate::commands::image::{is_absent, on_each};
 use crate::failure::{ExitCode, Failure};
+use crate::lookup;
 use crate::output::{self, Format};
 use crate::request::{QUICK, SLOW};
 
@@ -34,7 +35,8 @@ pub async fn prune(
     })
     .await?;
     // Older clusters have no built-in registry.
-    let kept: Vec<ClusterImageView> = client.invoke(routes::IMAGES, &[], QUICK).await.unwrap_or_default();
+    let kept: Vec<ClusterImageView> =
+        lookup::for_warnings(client.invoke(routes::IMAGES, &[], QUICK).await).unwrap_or_default();
     let mut freed = 0;
     for (node, pruned) in outcomes {
         freed += pruned.freed_bytes;

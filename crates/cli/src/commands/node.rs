@@ -64,10 +64,11 @@ pub async fn run(session: &Session, command: NodeCommand) -> Result<ExitCode, Fa
             output::json(&find_node(&session.reader()?, &node).await?)?;
         }
         NodeCommand::Drain { node, move_volumes, wait, timeout } => {
+            let before = find_node(&client, &node).await?;
             if move_volumes {
-                node_drain::check_movable(&client, &find_node(&client, &node).await?).await?;
+                node_drain::check_movable(&client, &before).await?;
             }
-            let replicas = node_drain::replicas_on(&client, &node).await;
+            let replicas = node_drain::replicas_on(&client, &node).await?;
             let request = UpdateNodeRequest { availability: Some(Availability::Drain), ..Default::default() };
             let node = update(&client, &node, &request).await?;
             return node_drain::finish_drain(&client, &node.name, &replicas, (move_volumes, wait), timeout).await;

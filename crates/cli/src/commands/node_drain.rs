@@ -12,6 +12,7 @@ use stack_model::{Availability, Milliseconds, Readiness, ServiceKey, Slot};
 use crate::commands::volume_data::{POLL_INTERVAL, begin_move, wait_for_move};
 use crate::commands::volume_tasks::{TaskTimeouts, tasks_of};
 use crate::failure::{ExitCode, Failure};
+use crate::lookup;
 use crate::output;
 use crate::request::{QUICK, Timeouts};
 
@@ -19,13 +20,14 @@ use crate::request::{QUICK, Timeouts};
 const COPY_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The volumes with data that only this node has, including those that no task uses.
-async fn binding(client: &Client, node: &str) -> Vec<VolumeView> {
-    // Older controllers cannot list volumes, and they reschedule every task.
-    let volumes: Vec<VolumeView> = client.invoke(routes::VOLUMES, &[], QUICK).await.unwrap_or_default();
-    volumes
-        .into_iter()
-        .filter(|volume| volume.bound.contains_key(node) || volume.only_on.iter().any(|only| only == node))
-        .collect()
+async fn binding(client: &Client, node: &str) -> Result<Vec<VolumeView>, Failure> {
+    let mut volumes: Vec<VolumeView> = lookup::list(client, routes::VOLUMES).await?;
+    volumes.retain(|volume| is_binding(volume, node));
+    Ok(volumes)
+}
+
+fn is_binding(volume: &VolumeView, node: &str) -> bool {
+    volume.bound.contains_key(node) || volume.only_on.iter().any(|only| only == node)
 }
 
 fn is_movable(volume: &VolumeView, node: &str) -> bool {
@@ -38,10 +40,10 @@ async fn tasks_on(client: &Client, node: &str) -> Result<Vec<TaskView>, Failure>
     Ok(tasks.into_iter().filter(|task| !task.phase.is_terminal()).collect())
 }
 
-/// The replicas that are ready on a node before its drain. An error is left for the drain itself to report.
-pub async fn replicas_on(client: &Client, node: &str) -> BTreeSet<(ServiceKey, Slot)> {
-    let tasks = tasks_on(client, node).await.unwrap_or_default();
-    tasks.into_iter().filter(|task| task.ready).map(|task| (task.service, task.slot)).collect()
+/// The replicas that are ready on a node before its drain.
+pub async fn replicas_on(client: &Client, node: &str) -> Result<BTreeSet<(ServiceKey, Slot)>, Failure> {
+    let tasks = tasks_on(client, node).await?;
+    Ok(tasks.into_iter().filter(|task| task.ready).map(|task| (task.service, task.slot)).collect())
 }
 
 /// Rejects a drain with `--move-volumes` that would send replicas away from data that no move can carry.
@@ -50,7 +52,7 @@ pub async fn check_movable(client: &Client, node: &NodeView) -> Result<(), Failu
         return Ok(());
     }
     let (node, tasks) = (&node.name, tasks_on(client, &node.name).await?);
-    let left = binding(client, node).await.into_iter().find_map(|volume| {
+    let left = binding(client, node).await?.into_iter().find_map(|volume| {
         let is_user =
             |task: &&TaskView| matches!(task.slot, Slot::Replica(_)) && volume.services.contains(&task.service);
         let task = tasks.iter().find(is_user).filter(|_| volume.nodes.contains(node) && !is_movable(&volume, node))?;
@@ -80,7 +82,7 @@ pub async fn finish_drain(
     let moved = if move_volumes { move_all(client, node, &mut left).await } else { Ok(()) };
     // The leader moves the anonymous volumes of tasks.
     let is_carried = |volume: &VolumeView| volume.anonymous.is_some() && !volume.services.is_empty();
-    let (carried, staying): (Vec<_>, Vec<_>) = binding(client, node).await.into_iter().partition(is_carried);
+    let (carried, staying): (Vec<_>, Vec<_>) = binding(client, node).await?.into_iter().partition(is_carried);
     for volume in &staying {
         for service in volume.bound.get(node).into_iter().flatten() {
             output::progress(&format!("{service} stays on the node: its volume {} exists only there", volume.name));
@@ -98,6 +100,8 @@ pub async fn finish_drain(
         ));
     }
     if !wait {
+        report_possible_writes(client, node).await?;
+        check_late_writes(client, node, &staying, move_volumes).await?;
         return Ok(ExitCode::Done);
     }
     let (timeouts, mut reported) = (Timeouts::new(left), BTreeSet::new());
@@ -150,7 +154,7 @@ pub async fn finish_drain(
             format!("{count} tasks cannot leave {node} because of their volumes"),
         ));
     }
-    let nodes: Vec<NodeView> = client.invoke(routes::NODES, &[], QUICK).await?;
+    let nodes: Vec<NodeView> = lookup::list(client, routes::NODES).await?;
     if nodes.iter().any(|one| one.name == node && one.readiness == Readiness::Down) {
         output::warning(&format!(
             "{node} is down and has not confirmed the end of its tasks. If it is only cut off, they run until it returns"
@@ -176,6 +180,21 @@ fn warn_of_copy(node: &str, name: &str) {
     ));
 }
 
+/// Names the volumes for which [`check_late_writes`] comes too early, because their tasks have not stopped.
+async fn report_possible_writes(client: &Client, node: &str) -> Result<(), Failure> {
+    let services: BTreeSet<ServiceKey> = tasks_on(client, node).await?.into_iter().map(|task| task.service).collect();
+    let volumes: Vec<VolumeView> = lookup::list(client, routes::VOLUMES).await?;
+    for volume in volumes.iter().filter(|volume| volume.anonymous.is_none() && !is_binding(volume, node)) {
+        if let Some(service) = volume.services.iter().find(|service| services.contains(service)) {
+            output::progress(&format!(
+                "{service} may still write to volume {} on {node}; `--wait` checks whether data stays there",
+                volume.name
+            ));
+        }
+    }
+    Ok(())
+}
+
 /// Reports the copies whose first write came while a replica was leaving. `known` are those from before.
 async fn check_late_writes(
     client: &Client,
@@ -183,7 +202,7 @@ async fn check_late_writes(
     known: &[VolumeView],
     move_volumes: bool,
 ) -> Result<(), Failure> {
-    let mut late = binding(client, node).await;
+    let mut late = binding(client, node).await?;
     late.retain(|volume| {
         volume.anonymous.is_none() && !is_movable(volume, node) && known.iter().all(|other| other.name != volume.name)
     });
@@ -199,7 +218,7 @@ async fn check_carried(client: &Client, node: &str, carried: &[VolumeView]) -> R
     if carried.is_empty() {
         return Ok(());
     }
-    let volumes: Vec<VolumeView> = client.invoke(routes::VOLUMES, &[], QUICK).await?;
+    let volumes: Vec<VolumeView> = lookup::list(client, routes::VOLUMES).await?;
     let is_left = |volume: &&VolumeView| {
         carried.iter().any(|other| other.name == volume.name)
             && volume.only_on.iter().any(|only| only == node)
@@ -250,12 +269,11 @@ async fn evictions(client: &Client, node: &str, staying: &[VolumeView]) -> Resul
 async fn wait_for_images(client: &Client, node: &str) -> Result<(), Failure> {
     let until = Instant::now() + COPY_TIMEOUT;
     loop {
-        let nodes: Vec<NodeView> = client.invoke(routes::NODES, &[], QUICK).await?;
+        let nodes: Vec<NodeView> = lookup::list(client, routes::NODES).await?;
         let takes_copies =
             |other: &&NodeView| other.readiness == Readiness::Ready && other.availability != Availability::Drain;
         let others: Vec<&String> = nodes.iter().filter(takes_copies).map(|other| &other.name).collect();
-        // Older controllers have no built-in registry.
-        let images: Vec<ClusterImageView> = client.invoke(routes::IMAGES, &[], QUICK).await.unwrap_or_default();
+        let images: Vec<ClusterImageView> = lookup::list(client, routes::IMAGES).await?;
         let is_left = |image: &&ClusterImageView| {
             image.hosts.iter().any(|host| host == node) && !image.hosts.iter().any(|host| others.contains(&host))
         };
@@ -285,7 +303,7 @@ async fn wait_for_images(client: &Client, node: &str) -> Result<(), Failure> {
 /// Waits until a node's standby copies are replaced by newer ones on other hosts, where possible.
 async fn wait_for_standbys(client: &Client, node: &str, timeouts: Timeouts) -> Result<(), Failure> {
     loop {
-        let volumes: Vec<VolumeView> = client.invoke(routes::VOLUMES, &[], QUICK).await.unwrap_or_default();
+        let volumes: Vec<VolumeView> = lookup::list(client, routes::VOLUMES).await?;
         let standbys = volumes.iter().filter_map(|volume| Some((&volume.name, volume.standby.as_ref()?)));
         let left: Vec<_> = standbys.filter(|(_, standby)| standby.node.as_deref() == Some(node)).collect();
         if left.iter().all(|(_, standby)| standby.problem.is_some()) {
@@ -308,22 +326,22 @@ async fn wait_for_standbys(client: &Client, node: &str, timeouts: Timeouts) -> R
 async fn move_all(client: &Client, node: &str, timeout: &mut Duration) -> Result<(), Failure> {
     let mut begun = Vec::new();
     let mut failed: Option<Failure> = None;
-    let mut volumes = binding(client, node).await;
+    let mut volumes = binding(client, node).await?;
     // The move of a named volume includes the anonymous ones of its replica, also if that is scaled away.
     volumes.sort_by_key(|volume| volume.anonymous.is_some());
     for volume in volumes.into_iter().filter(|volume| is_movable(volume, node)) {
         // The volumes of a storage group move together, and the leader moves anonymous ones by itself.
         let has_begun = async || {
-            let present = binding(client, node).await.into_iter().find(|other| other.name == volume.name);
-            present.is_none_or(|present| present.moving.is_some())
+            let present = binding(client, node).await?.into_iter().find(|other| other.name == volume.name);
+            Ok::<_, Failure>(present.is_none_or(|present| present.moving.is_some()))
         };
-        if has_begun().await {
+        if has_begun().await? {
             begun.push((volume.name, 0));
             continue;
         }
         match begin_move(client, &volume.name, None).await {
             Ok(written) => begun.push((volume.name, written.revision)),
-            Err(_) if has_begun().await => begun.push((volume.name, 0)),
+            Err(_) if has_begun().await? => begun.push((volume.name, 0)),
             Err(failure) => {
                 output::progress(&format!("{} was not moved: {}", volume.name, failure.message));
                 failed.get_or_insert(failure);

@@ -5,6 +5,7 @@ use stack_api::routes;
 
 use crate::arguments::StatusArguments;
 use crate::failure::{ExitCode, Failure};
+use crate::lookup;
 use crate::output::{self, Format};
 use crate::request::{QUICK, Session};
 
@@ -27,10 +28,10 @@ pub async fn run(session: &Session, arguments: &StatusArguments) -> Result<ExitC
     Ok(if arguments.exit_code && has_problems { ExitCode::NotConverged } else { ExitCode::Done })
 }
 
-/// Prints the services that run apart from their data, after a command that may have caused that. It has succeeded in any case, so
-/// errors are ignored.
+/// Prints the services that run apart from their data, after a command that may have caused that.
 pub async fn warn_about_data(client: &stack_api::Client, stack: Option<&str>) {
-    let Ok(StatusView { problems, .. }) = client.invoke(routes::STATUS, &[], QUICK).await else { return };
+    let status = client.invoke(routes::STATUS, &[], QUICK).await;
+    let Some(StatusView { problems, .. }) = lookup::for_warnings(status) else { return };
     let is_meant = |key: &str, of: Option<&stack_model::StackName>| {
         key.starts_with(stack_model::alert::DATA_KEY)
             && stack.is_none_or(|stack| of.is_some_and(|of| of.as_str() == stack))

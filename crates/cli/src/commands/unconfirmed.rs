@@ -7,6 +7,7 @@ use stack_api::views::{NodeView, StackStatus, TaskView};
 use stack_api::{Client, routes};
 use stack_model::{DesiredState, Phase, Readiness, ServiceKey, TaskId};
 
+use crate::lookup;
 use crate::output;
 use crate::request::QUICK;
 
@@ -71,7 +72,7 @@ impl Unconfirmed {
         let tasks: Vec<&TaskView> = self.0.values().filter(may_run).filter(|task| is_meant(task)).collect();
         // A task is forgotten as soon as its host goes down during the change, so its last view does not show that.
         let nodes: Vec<NodeView> = if tasks.iter().any(|task| task.node_ready) {
-            client.invoke(routes::NODES, &[], QUICK).await.unwrap_or_default()
+            lookup::for_warnings(client.invoke(routes::NODES, &[], QUICK).await).unwrap_or_default()
         } else {
             Vec::new()
         };

@@ -12,6 +12,7 @@ use crate::commands::volume_jobs::VolumeJobs;
 use crate::commands::volume_tasks::TaskTimeouts;
 use crate::commands::{volume_data, volume_standby};
 use crate::failure::{ExitCode, Failure};
+use crate::lookup;
 use crate::output;
 use crate::prompt;
 use crate::request::{QUICK, SLOW, Session};
@@ -103,7 +104,9 @@ async fn forget(client: &Client, name: &str) -> Result<(), Failure> {
         output::progress(&format!("forgot a host of {name}; its files stay there"));
         return Ok(());
     }
-    let after = find(client.invoke(routes::VOLUMES, &[], QUICK).await.unwrap_or_default());
+    let Some(after) = lookup::for_warnings(lookup::list(client, routes::VOLUMES).await).map(find) else {
+        return Ok(());
+    };
     let stays = |node: &str| after.iter().flat_map(|volume| &volume.nodes).any(|other| other == node);
     let nodes = before.iter().flat_map(|volume| &volume.nodes).map(String::as_str);
     let (kept, discarded): (Vec<_>, Vec<_>) = nodes.partition(|node| stays(node));
@@ -150,7 +153,8 @@ async fn remove(client: &Client, name: &str, node: Option<String>) -> Result<Vec
 
 /// The removal of a restored copy does not undo the restore.
 async fn report_remaining_copies(client: &Client, name: &str, jobs: &VolumeJobs) {
-    let volumes: Vec<VolumeView> = client.invoke(routes::VOLUMES, &[], QUICK).await.unwrap_or_default();
+    let volumes: Vec<VolumeView> =
+        lookup::for_warnings(client.invoke(routes::VOLUMES, &[], QUICK).await).unwrap_or_default();
     if let Some(volume) = volumes.iter().find(|volume| volume.name == name && !volume.nodes.is_empty()) {
         output::progress(&format!("{name} continues with its data on {}", volume.nodes.join(" and ")));
     } else {

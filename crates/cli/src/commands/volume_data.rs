@@ -18,6 +18,7 @@ use crate::commands::upload::{Archive, UploadError, upload};
 use crate::commands::volume_jobs::VolumeJobs;
 use crate::commands::volume_tasks::{Snapshot, TaskTimeouts};
 use crate::failure::{ExitCode, Failure, chain};
+use crate::lookup;
 use crate::output;
 use crate::request::QUICK;
 use crate::temporary::Temporary;
@@ -225,7 +226,7 @@ pub async fn wait_for_move(
 ) -> Result<Vec<String>, Failure> {
     let mut reported = String::new();
     loop {
-        let volumes: Vec<VolumeView> = client.invoke(routes::VOLUMES, &[], QUICK).await?;
+        let volumes: Vec<VolumeView> = lookup::list(client, routes::VOLUMES).await?;
         let Some(volume) = volumes.into_iter().find(|volume| volume.name == name) else {
             return Err(Failure::new(ExitCode::NotConverged, format!("volume `{name}` was removed during its move")));
         };
