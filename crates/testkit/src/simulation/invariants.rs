@@ -212,8 +212,7 @@ impl World {
             }
             for task in self.state.tasks_of(key).filter(|task| task.is_active()) {
                 // A crash-looping task can be observed in any phase.
-                let waits = self.some_rollout_waits_for_a_place();
-                if task.status.ready != self.really_runs(task.node, task.id) && !waits {
+                if task.status.ready != self.really_runs(task.node, task.id) && !self.is_stalled(key) {
                     return Err(format!("t{} of {key} is not as it was reported", task.id.bits()));
                 }
             }
@@ -251,14 +250,21 @@ impl World {
         self.check_releases_end()
     }
 
-    pub(super) fn some_rollout_waits_for_a_place(&self) -> bool {
-        self.state.services.iter().any(|(key, service)| {
-            // Between two attempts, the task of an old version that hosts reject is not active.
-            let is_kept = |task: &Task| task.is_active() || task.status.phase == stack_model::Phase::Rejected;
-            let stands_in = |task| stack_planner::renames::stood_in_for(&self.state, task).any(|new| new == key);
-            service.unplaced.is_some()
-                && (self.state.tasks_of(key).any(|task| is_kept(task) && task.spec != service.task_spec)
-                    || self.state.tasks.values().any(stands_in))
+    /// Whether old tasks of a service, or of its partner, stay because their successors cannot be placed.
+    pub(super) fn is_stalled(&self, key: &stack_model::ServiceKey) -> bool {
+        let state = &self.state;
+        let Some(service) = state.services.get(key) else { return false };
+        let is_unplaced = |key| state.services.get(key).is_some_and(|new| new.unplaced.is_some());
+        // Between two attempts, the task of an old version that hosts reject is not active.
+        let is_kept = |task: &Task| task.is_active() || task.status.phase == stack_model::Phase::Rejected;
+        let partner = stack_planner::partners::partner(state, key, &service.spec.container);
+        partner.into_iter().chain([(key, service)]).any(|(key, service)| {
+            let awaited = stack_planner::rollout::transfers::awaited(state, key, service);
+            let waits = service.unplaced.is_some() || awaited.is_some_and(is_unplaced);
+            state.tasks_of(key).any(|task| {
+                (waits && is_kept(task) && task.spec != service.task_spec)
+                    || stack_planner::renames::stood_in_for(state, task).any(is_unplaced)
+            })
         })
     }
 

@@ -81,8 +81,10 @@ impl World {
 
     /// Checks that every running sidecar is in the namespaces of the present run of its partner.
     pub(super) fn check_sidecars_converge(&self) -> Result<(), String> {
-        let stranded = self.hosts.values().find_map(|host| host.host.stranded_sidecar());
-        match stranded.filter(|_| !self.some_rollout_waits_for_a_place()) {
+        let is_stalled = |task: &TaskId| self.state.tasks.get(task).is_some_and(|task| self.is_stalled(&task.service));
+        let stranded =
+            self.hosts.values().filter_map(|host| host.host.stranded_sidecar()).find(|task| !is_stalled(task));
+        match stranded {
             Some(task) => Err(format!("t{} runs in the namespaces of a container that has exited", task.bits())),
             None => Ok(()),
         }

@@ -225,9 +225,14 @@ impl World {
         self.play_until(FAULT_PHASE + CONVERGENCE_TIMEOUT)?;
         self.check_convergence()?;
         let (converged, reported) = (self.now, self.story.len());
+        let before = self.state.clone();
         self.play_until(FAULT_PHASE + CONVERGENCE_TIMEOUT + QUIET)?;
         // A rollout that cannot be scheduled leaves old tasks in place, including crash-looping ones.
-        if self.last_movement.0 > converged && !self.some_rollout_waits_for_a_place() {
+        let (stalled, others): (Vec<_>, Vec<_>) = before.services.keys().partition(|key| self.is_stalled(key));
+        if let Some(key) = others.iter().find(|key| before.tasks_of(key).ne(self.state.tasks_of(key))) {
+            return Err(format!("the cluster is not quiet: the tasks of {key} still change"));
+        }
+        if self.last_movement.0 > converged && stalled.is_empty() {
             let (at, what) = &self.last_movement;
             return Err(format!(
                 "the cluster is not quiet: at {at} ms there was still {what} ({} lines since)",
