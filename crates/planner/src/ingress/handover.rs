@@ -58,7 +58,7 @@ pub struct Predecessor {
 }
 
 /// What the proxy must know before it has chosen a task.
-fn kind(route: &IngressRoute) -> [bool; 3] {
+pub(super) fn kind(route: &IngressRoute) -> [bool; 3] {
     [route.is_tcp(), route.tls == Tls::Passthrough, route.options.proxy_protocol]
 }
 
@@ -281,11 +281,12 @@ fn origin(
     };
     let Some((owner, routed, former)) = found else {
         // A new address waits for the tasks of its kind, and for those that need no access rule.
-        let routed = before.services.get(key)?;
-        let spoken = routed.routes.iter().map(|old| routed.predecessor(old).map_or(old, |kept| &kept.route));
+        let routed = before.services.get(key);
+        let routes = routed.iter().flat_map(|routed| &routed.routes);
+        let spoken = routes.filter_map(|old| Some(routed?.predecessor(old).map_or(old, |kept| &kept.route)));
         let on_port: Vec<_> = spoken.filter(|old| old.port == route.port).map(kind).collect();
         let is_other_kind = !on_port.is_empty() && !on_port.contains(&kind(route));
-        let is_bypass = protection::is_bypassed(routed, &state.services.get(key)?.spec.ingress, route);
+        let is_bypass = protection::is_bypassed(routed, state.services.get(key)?, route);
         return (is_other_kind || is_bypass).then_some((state.revision, None));
     };
     let has_unfit = |last: &Handover| {

@@ -8,7 +8,7 @@ use stack_model::{ContentId, ServiceKey, StackName, Task, TaskId};
 
 use super::{Ingress, RoutedService, secrets};
 use crate::rollout::is_current;
-use crate::state::State;
+use crate::state::{Service, State};
 
 /// The former access rules of addresses that lead to one service.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -73,13 +73,19 @@ pub(super) fn keep_identity_headers(route: &mut IngressRoute, old: &IngressRoute
     new.headers.extend(lost);
 }
 
-/// Whether `route`, one of `new`, opens a path that the service has protected under another name.
-pub(super) fn is_bypassed(before: &RoutedService, new: &[IngressRoute], route: &IngressRoute) -> bool {
-    let old = || before.routes.iter().chain(before.former_routes().map(|former| &former.route));
-    old().filter(|one| one.port.is_some() && with_lost_rules(route, one) != *route).any(|one| {
-        serving_route(new.iter(), &route.host, &one.path) == Some(route)
-            || serving_route(old(), &one.host, &route.path) == Some(one)
-    })
+/// Whether `route` may open a path that older tasks of the service have had protected under another address.
+pub(super) fn is_bypassed(before: Option<&RoutedService>, service: &Service, route: &IngressRoute) -> bool {
+    let maps_paths = |one: &IngressRoute| (one.strip_path && one.path != "/") || !one.options.rewrites.is_empty();
+    let is_bypass = |old: &Vec<IngressRoute>| {
+        old.iter().filter(|one| one.port.is_some() && with_lost_rules(route, one) != *route).any(|one| {
+            (one.port == route.port && (maps_paths(one) || maps_paths(route)))
+                || serving_route(service.spec.ingress.iter(), &route.host, &one.path) == Some(route)
+                || serving_route(old.iter(), &one.host, &route.path) == Some(one)
+        })
+    };
+    let last = before.map(|old| old.routes.iter().chain(old.former_routes().map(|one| &one.route)).cloned().collect());
+    let earlier = before.iter().flat_map(|old| &old.earlier).map(|earlier| &earlier.routes);
+    last.iter().chain(earlier).chain(service.rollout.stable().map(|stable| &stable.spec.ingress)).any(is_bypass)
 }
 
 /// Routes by their host, and whether they are TCP routes.

@@ -92,6 +92,31 @@ fn a_new_name_reaches_old_tasks_only_with_their_rules() {
 }
 
 #[test]
+fn a_new_prefix_reaches_no_protected_task_even_after_a_failed_release() {
+    let stripped = |version, address: Option<&str>, strip_path| {
+        let routes = Vec::from_iter(address.map(|address| IngressRoute { strip_path, ..route(address) }));
+        let mut spec = file("web", version, "a.test/");
+        spec.services.values_mut().for_each(|web| web.ingress.clone_from(&routes));
+        spec
+    };
+    for (old, new) in [(true, true), (true, false), (false, true)] {
+        for failed in [None, Some(None), Some(Some("a.test/c"))] {
+            let mut cluster = deployed(2, stripped("1", Some("!a.test/a"), old));
+            let tasks: Vec<_> = cluster.active("app/web").iter().map(|task| task.id).collect();
+            if let Some(address) = failed {
+                cluster.deploy(stripped("bad", address, new));
+                end_newest(&mut cluster, "app/web", Phase::Failed);
+            }
+            cluster.deploy(stripped("2", Some("a.test/b"), new));
+            let excluded = |cluster: &Cluster| document(&cluster.state).routes.remove(0).excluded;
+            assert!(tasks.iter().all(|task| excluded(&cluster).contains(task)), "{old} {failed:?} {new}");
+            cluster.settle_over_time();
+            assert!(excluded(&cluster).is_empty());
+        }
+    }
+}
+
+#[test]
 fn old_tasks_get_their_identity_headers_only_from_the_login() {
     let with_header = |name, header: &str| {
         let mut spec = file(name, header, "a.test/");
