@@ -126,7 +126,9 @@ pub enum Rejected {
     #[error("network `{network}` belongs to {owner}: set a different `name`, or share it with `external: true`")]
     NetworkTaken { network: String, owner: String },
     /// A network cannot be changed or removed while tasks are attached.
-    #[error("network `{network}` is in use by tasks ({tasks}): remove them before you change its subnets or remove it")]
+    #[error(
+        "network `{network}` is in use by tasks ({tasks}): remove them before you change its subnets or encryption, or remove it"
+    )]
     NetworkInUse { network: String, tasks: usize },
     /// Standalone containers are attached to the network.
     #[error("network `{network}` has active endpoints: {standalone} standalone containers; remove them first")]

@@ -267,7 +267,7 @@ fn an_explicit_subnet_is_accepted_unless_it_overlaps_another() {
     assert_eq!(cluster.state.networks["other_default"].subnets[0].to_string(), "10.72.8.0/26", "past the host's route");
     assert_eq!(
         refused(&mut cluster, given("app", "192.168.41.0/24")),
-        "network `app_net` is in use by tasks (1): remove them before you change its subnets or remove it"
+        "network `app_net` is in use by tasks (1): remove them before you change its subnets or encryption, or remove it"
     );
 }
 
