@@ -1,4 +1,4 @@
-//! Pure. How a host name is served until its own certificate exists: with any other valid one, or as it was before.
+//! Pure. How a host name is served while it has no valid certificate of its own: with any other valid one, or as it was before.
 
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,6 +13,17 @@ use stack_planner::ingress::{certificate, certificate_in};
 
 /// Returns the names of a certificate, and its expiry.
 type Inspect = fn(&Content) -> Option<(Vec<String>, Timestamp)>;
+
+/// Whether the result of [`fill`] may have changed with time alone.
+pub fn has_expired_certificate(state: &State, now: Timestamp, inspect: Inspect) -> bool {
+    let ingress = &state.ingress;
+    ingress.routes().any(|(_, routed, route)| match route.tls {
+        Tls::Secret { .. } => {
+            certificate(state, routed, route).and_then(|pem| inspect(&pem)).is_some_and(|(_, end)| end <= now)
+        }
+        _ => is_waiting(ingress, route, now) && certificate(state, routed, route).is_some(),
+    })
+}
 
 pub fn fill(state: &State, document: &mut IngressDocument, now: Timestamp, inspect: Inspect) {
     let ingress = &state.ingress;
@@ -29,13 +40,33 @@ pub fn fill(state: &State, document: &mut IngressDocument, now: Timestamp, inspe
         }
         by_name
     });
-    for route in
-        document.routes.iter_mut().map(|served| &mut served.route).filter(|route| is_waiting(ingress, route, now))
-    {
+    let has_expired = |pem: &Content| inspect(pem).is_some_and(|(_, end)| end <= now);
+    for (key, _, route) in ingress.routes().filter(|(.., route)| matches!(route.tls, Tls::Secret { .. })) {
+        let Some(served) = document.certificates.get_mut(&route.host).filter(|pem| has_expired(pem)) else { continue };
+        // An abort has undone its renewal. An earlier certificate may have been replaced because its key leaked.
+        let later = history(state, &key.stack, &route.host).skip_while(|pem| pem != served);
+        if let Some(pem) = later.filter(|pem| !has_expired(pem)).last() {
+            *served = pem;
+        }
+    }
+    for route in document.routes.iter_mut().map(|served| &mut served.route) {
+        // A name that is split off a wildcard for a release has only what that has.
+        let served = document.certificates.get(&route.host);
+        let needs_substitute = match route.tls {
+            Tls::None | Tls::Passthrough => false,
+            Tls::Secret { .. } => served.is_none_or(has_expired),
+            _ => served.is_none() || is_waiting(ingress, route, now),
+        };
+        if !needs_substitute {
+            continue;
+        }
         let names = [route.host.clone(), wildcard_of(&route.host)];
         let of = |issuer| names.iter().find_map(|name| issued(ingress, issuer, name, now));
         let substitute = of(Issuer::Acme).or_else(|| names.iter().find_map(|name| of_secrets.get(name)));
-        if !route.is_tcp() && ingress.former_tls.get(&route.host) == Some(&FormerTls::Plain) {
+        if !route.is_tcp()
+            && is_waiting(ingress, route, now)
+            && ingress.former_tls.get(&route.host) == Some(&FormerTls::Plain)
+        {
             route.tls = Tls::None;
         } else if let Some(pem) = substitute.or_else(|| of(Issuer::Internal)) {
             document.certificates.insert(route.host.clone(), pem.clone());
@@ -53,16 +84,6 @@ pub fn fill(state: &State, document: &mut IngressDocument, now: Timestamp, inspe
             ingress.records(issuer).keys().filter_map(move |name| Some((name, issued(ingress, issuer, name, now)?)))
         };
         cover_former_names(document, &wildcards, of(Issuer::Acme).chain(&*of_secrets).chain(of(Issuer::Internal)));
-    }
-    let has_expired = |pem: &Content| inspect(pem).is_some_and(|(_, end)| end <= now);
-    for (key, _, route) in ingress.routes().filter(|(.., route)| matches!(route.tls, Tls::Secret { .. })) {
-        let Some(served) = document.certificates.get_mut(&route.host).filter(|pem| has_expired(pem)) else { continue };
-        // An abort has undone its renewal. An earlier certificate may have been replaced because its key leaked.
-        let later = history(state, &key.stack, &route.host).skip_while(|pem| pem != served);
-        let renewed = later.filter(|pem| !has_expired(pem)).last();
-        if let Some(pem) = renewed.or_else(|| issued(ingress, Issuer::Acme, &route.host, now).cloned()) {
-            *served = pem;
-        }
     }
     for tls in ingress.former_tls.values() {
         if let FormerTls::Passthrough(service, route) = tls {

@@ -55,7 +55,7 @@ struct Sent {
     backends: Arc<Backends>,
     is_leaderless: bool,
     /// The inputs of `backends`.
-    source: Option<(u64, Arc<HostNetworks>)>,
+    source: Option<(Arc<IngressDocument>, Arc<HostNetworks>)>,
 }
 
 impl Ingress {
@@ -185,6 +185,9 @@ impl Ingress {
                 Ok(None) => {}
                 Ok(Some(mut document)) => {
                     document.keep_protection(&self.document.borrow());
+                    if document == **self.document.borrow() {
+                        continue;
+                    }
                     let (document, file) = (Arc::new(document), self.file.clone());
                     self.document.send_replace(Arc::clone(&document));
                     let save = move || stack_keyring::write(&file, serde_json::to_vec(&document)?);
@@ -235,15 +238,15 @@ impl Ingress {
     async fn synchronise(
         &self,
         node: NodeId,
-        document: &IngressDocument,
+        document: &Arc<IngressDocument>,
         networks: &Arc<HostNetworks>,
         is_leaderless: bool,
         sent: &mut Sent,
     ) -> Result<Status, ProcessError> {
-        let is_same_source =
-            |(generation, known): &(u64, _)| *generation == document.generation && Arc::ptr_eq(known, networks);
-        let backends =
-            (!sent.source.as_ref().is_some_and(is_same_source)).then(|| translate::backends(node, document, networks));
+        // A substitute for an expired certificate comes without a new generation.
+        let source = sent.source.as_ref().filter(|(known, _)| Arc::ptr_eq(known, document));
+        let is_same_source = source.is_some_and(|(_, known)| Arc::ptr_eq(known, networks));
+        let backends = (!is_same_source).then(|| translate::backends(node, document, networks));
         let backends = backends.filter(|backends| *backends != *sent.backends);
         let update = |with_routes: bool| Update {
             routes: with_routes.then(|| translate::routes(document)),
@@ -253,7 +256,7 @@ impl Ingress {
         };
         let status = match self.process.status().await? {
             Some(status) if sent.pid == Some(status.pid) => {
-                let is_outdated = status.generation != Some(document.generation);
+                let is_outdated = source.is_none() || status.generation != Some(document.generation);
                 if is_outdated || backends.is_some() || is_leaderless != sent.is_leaderless {
                     self.process.update(update(is_outdated)).await?
                 } else {
@@ -280,7 +283,7 @@ impl Ingress {
             },
         };
         sent.is_leaderless = is_leaderless;
-        (sent.pid, sent.source) = (Some(status.pid), Some((document.generation, Arc::clone(networks))));
+        (sent.pid, sent.source) = (Some(status.pid), Some((Arc::clone(document), Arc::clone(networks))));
         if let Some(backends) = backends {
             sent.backends = Arc::new(backends);
             self.backends.send_replace(Arc::clone(&sent.backends));

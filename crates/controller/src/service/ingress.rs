@@ -11,13 +11,14 @@ use stack_api::ingress::{
 use stack_api::routes;
 use stack_api::views::Written;
 use stack_certificates::{acme, x509};
+use stack_impact::substitutes;
 use stack_model::ingress::{DnsProvider, DnsSettings, IngressSettings};
 use stack_model::{Readiness, ServiceKey};
 use stack_planner::ingress::certificates::{Issuer, schedule};
 use stack_planner::ingress::{self, AcmeAccount, IngressChange};
 use stack_planner::{Command, State, protocol};
 
-use super::session::{long_poll, only_the_leader};
+use super::session::{LONG_POLL_TIMEOUT, long_poll, only_the_leader};
 use super::{Context, Failure, admission};
 use crate::control::proxies;
 use crate::control::wakeups::Scope;
@@ -216,9 +217,16 @@ pub async fn document(
         state.ingress.generation != known && !state.is_pending(node)
     })
     .await?;
+    // An expiry changes no generation. The host needs the substitute before its next poll has ended.
+    let horizon = context.store.time() + stack_model::Milliseconds::from(LONG_POLL_TIMEOUT * 3 / 2);
+    let state = state.or_else(|| {
+        let state = context.store.state();
+        let is_due = !state.is_pending(node) && substitutes::has_expired_certificate(&state, horizon, x509::inspect);
+        is_due.then_some(state)
+    });
     let document = state.map(|state| {
         let mut document = ingress::document_for(&state, node);
-        stack_impact::substitutes::fill(&state, &mut document, context.store.time(), x509::inspect);
+        substitutes::fill(&state, &mut document, horizon, x509::inspect);
         document
     });
     Ok(IngressResponse { document })

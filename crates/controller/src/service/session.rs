@@ -25,7 +25,7 @@ use super::{Context, Failure, roles, views, written};
 use crate::control::wakeups::Scope;
 
 /// A long poll without a change returns after this time.
-const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(30);
+pub(super) const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Whether a host was a controller before the cluster was recovered or restored without it.
 pub(super) fn is_left_behind(state: &State, node: NodeId) -> bool {

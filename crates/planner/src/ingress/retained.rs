@@ -7,6 +7,7 @@ use stack_model::ServiceKey;
 use stack_model::ingress::{ANY_HOST, IngressRoute, Tls, serving_route, wildcard_of};
 
 use super::Ingress;
+use super::handover::kind;
 use super::redirects::redirect_target;
 use crate::state::State;
 
@@ -48,7 +49,7 @@ impl<'a> Hosts<'a> {
         let tls = if wider.needs_dns() && wider.host != host { Tls::AcmeDns } else { wider.tls.clone() };
         let route = IngressRoute { host: host.to_owned(), path: path.to_owned(), tls, ..wider.clone() };
         let prefix = (wider.strip_path && wider.path != path).then(|| wider.path.clone());
-        (!wider.is_tcp()).then_some(Address { owner, route, prefix })
+        (!wider.is_tcp() || (wider.host != host && wider.path == path)).then_some(Address { owner, route, prefix })
     }
 }
 
@@ -80,7 +81,7 @@ pub(super) fn sites<'a>(before: &'a Ingress, state: &'a State, key: &'a ServiceK
 fn routes<'a>(old: &Hosts<'a>, new: &Hosts<'a>, host: &str) -> Vec<Address<'a>> {
     let declared = new.0.get(host).cloned().unwrap_or_default();
     let own = || old.serving(host).iter().chain(new.serving(host));
-    if declared.is_empty() && own().any(|(_, route)| route.is_tcp()) {
+    if declared.is_empty() && own().map(|(_, route)| kind(route)).collect::<BTreeSet<_>>().len() > 1 {
         return Vec::new();
     }
     let targets = |name| old.serving(name).iter().filter_map(|(_, route)| redirect_target(route));

@@ -278,3 +278,30 @@ fn an_abort_does_not_bring_an_expired_certificate_back() {
     };
     assert_eq!([2, 4, 7].map(served), [3, 6, 3]);
 }
+
+#[test]
+fn a_tcp_name_that_falls_to_a_wildcard_keeps_its_tasks_and_its_certificate() {
+    let file = |name, version: &str, host, port| {
+        let mut route = IngressRoute::new(host, port);
+        route.options.protocol = RouteProtocol::Tcp;
+        let web = service(&format!("{name}:{version}")).start_first();
+        stack("app", [(name, web.with(|spec| spec.ingress.push(route)))])
+    };
+    for name in ["web", "site"] {
+        let mut cluster = deployed(1, file("web", "1", "a.test", 80));
+        issue(&mut cluster, "a.test");
+        let served = |cluster: &Cluster| {
+            let mut document = document(&cluster.state);
+            substitutes::fill(&cluster.state, &mut document, cluster.state.time, |_| None);
+            assert_eq!(document.certificates["a.test"].0, b"a.test");
+            document.serving("a.test", "/").unwrap().service.to_string()
+        };
+        cluster.deploy(file(name, "bad", "*.test", 81));
+        end_newest(&mut cluster, &format!("app/{name}"), Phase::Failed);
+        assert_eq!(served(&cluster), "app/web");
+        assert!(cluster.active("app/web").iter().any(|task| task.status.ready), "{name}");
+        cluster.deploy(file(name, "2", "*.test", 81));
+        cluster.settle_over_time();
+        assert_eq!(served(&cluster), format!("app/{name}"));
+    }
+}

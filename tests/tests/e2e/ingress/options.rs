@@ -2,16 +2,57 @@
 
 use stack_testenv::namespaced::text;
 
-use super::{curl, deploy, deploy_ok, shop, trust_internal_ca};
+use super::{curl, deploy, deploy_ok, self_signed, shop, trust_internal_ca};
 use crate::cluster;
+
+/// More items of `volumes`, so that a program of the host runs in a task.
+fn library_mounts() -> String {
+    let libraries = ["/lib", "/lib64"].into_iter().filter(|path| std::path::Path::new(path).exists());
+    libraries.map(|path| format!(", '{path}:{path}:ro'")).collect()
+}
+
+#[test]
+fn a_wrong_backend_ca_neither_breaks_nor_replaces_a_task() {
+    let (cluster, libraries) = (cluster(1, 1, &[]), library_mounts());
+    for name in ["own", "other"] {
+        self_signed(&cluster, name, "DNS:shop.test");
+    }
+    let file = |version: u32, ca: &str| {
+        format!(
+            "name: shop
+services:
+  web:
+    image: busybox:test
+    volumes: ['/usr/bin/openssl:/openssl:ro'{libraries}]
+    secrets: [own, key]
+    command: sh -c 'cd /dev/shm; echo v{version} >v; exec /openssl s_server -WWW -cert /run/secrets/own -key /run/secrets/key'
+    stop_signal: SIGKILL
+    deploy: {{update_config: {{order: start-first, monitor: 1s}}}}
+    x-stack-ingress: [{{host: shop.test, port: 4433, tls: none, protocol: https, backend_ca: {ca}}}]
+secrets: {{own: {{file: own.crt}}, key: {{file: own.key}}, other: {{file: other.crt}}}}"
+        )
+    };
+    let version = || curl(&cluster, "node1", &["http://shop.test/v"]).trim().to_owned();
+    deploy_ok(&cluster, &file(1, "own"));
+    let (code, output) = deploy(&cluster, &file(1, "other"));
+    assert!(code != 0 && output.contains("this would break http://shop.test/"), "{output}");
+    cluster.stack_ok(&["deploy", "--detach", &cluster.file("shop.yml", &file(2, "other"))]);
+    cluster.wait("a task that awaits its protocol", || {
+        let listed = text(&cluster.stack(&["ps"]));
+        listed.contains("does not speak the protocol").then_some(()).ok_or(listed)
+    });
+    assert_eq!(version(), "v1");
+    deploy_ok(&cluster, &file(2, "own"));
+    assert_eq!(version(), "v2");
+    cluster.down();
+}
 
 #[test]
 fn oauth2_proxy_protects_an_application_of_another_stack() {
     let (program, cluster) = (stack_testenv::command("oauth2-proxy"), cluster(2, 1, &[]));
     let users = stack_testenv::command("htpasswd").args(["-nbB", "ann", "secret"]).output().unwrap().stdout;
     let _ = cluster.file("users", &String::from_utf8(users).unwrap());
-    let libraries = ["/lib", "/lib64"].into_iter().filter(|path| std::path::Path::new(path).exists());
-    let libraries: String = libraries.map(|path| format!(", '{path}:{path}:ro'")).collect();
+    let libraries = library_mounts();
     let sso = format!(
         "name: sso
 services:
@@ -167,5 +208,26 @@ fn passthrough_beside_a_redirect_to_https_is_no_loop() {
     deploy_ok(&cluster, &file("https"));
     let location = curl(&cluster, "node1", &["-o", "/dev/null", "-w", "%{redirect_url}", "http://shop.test/cart"]);
     assert_eq!(location, "https://shop.test/cart");
+    cluster.down();
+}
+
+#[test]
+fn a_wildcard_replaces_a_certificate_that_expires() {
+    let cluster = cluster(1, 1, &[]);
+    self_signed(&cluster, "wide", "DNS:*.shop.test");
+    std::fs::copy(cluster.scratch().join("wide.crt"), cluster.scratch().join("ca.pem")).unwrap();
+    let (key, mut parameters) =
+        (rcgen::KeyPair::generate().unwrap(), rcgen::CertificateParams::new(["a.shop.test".to_owned()]).unwrap());
+    parameters.not_after = time::OffsetDateTime::now_utc() + time::Duration::seconds(70);
+    let _ = cluster.file("short.pem", &(parameters.self_signed(&key).unwrap().pem() + &key.serialize_pem()));
+    let routes = [
+        "{host: a.shop.test, port: 8080, tls: {certificate: short}}",
+        "{host: b.shop.test, port: 8080, tls: {certificate: wide, key: key}}",
+    ];
+    let secrets = "secrets: {short: {file: short.pem}, wide: {file: wide.crt}, key: {file: wide.key}}";
+    deploy_ok(&cluster, &shop("1", "{}", &routes, secrets));
+    cluster.wait("the wildcard", || {
+        Some(curl(&cluster, "node1", &["https://a.shop.test/"])).filter(|page| page != "1").map_or(Ok(()), Err)
+    });
     cluster.down();
 }
