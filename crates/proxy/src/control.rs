@@ -12,6 +12,7 @@ use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, Buf
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::watch;
 
+use crate::protocol_probe::{self, Occasion};
 use crate::sockets::Sockets;
 use crate::table::Table;
 use crate::upstream::Upstreams;
@@ -92,10 +93,10 @@ async fn respond(stream: UnixStream, control: Arc<Mutex<Control>>) -> io::Result
         let response = match serde_json::from_slice(&line) {
             Ok(Request::ProbeProtocols(upstreams)) => {
                 let table = control.lock().shared.table.load_full();
-                Ok(Some(Response::Mismatches(crate::protocol_probe::mismatches(&table, &upstreams).await)))
+                Ok(Some(Response::Mismatches(protocol_probe::mismatches(&table, &upstreams).await)))
             }
             Ok(Request::ProbeTask(address, probe)) => {
-                Ok(Some(Response::Mismatch(crate::protocol_probe::is_mismatch(&probe, address).await)))
+                Ok(Some(Response::Mismatch(protocol_probe::is_mismatch(&probe, address, Occasion::RouteChange).await)))
             }
             Ok(request) => control.lock().handle(request, stream.get_ref()),
             // The error's text could quote a key.
@@ -136,10 +137,12 @@ impl Control {
     /// Open connections are not affected: each request looks at the current table.
     fn update(&mut self, Update { routes, revision, backends, is_leaderless }: Update) -> Result<(), Error> {
         self.shared.health.is_leaderless.store(is_leaderless, Ordering::Relaxed);
+        let table = routes.map(|new| (new.generation, Table::new(new, &self.shared.table.load(), &mut self.upstreams)));
+        let updating = self.shared.updating.lock();
         self.upstreams.update(backends, revision);
-        let Some(routes) = routes else { return Ok(()) };
-        let generation = routes.generation;
-        self.shared.table.store(Arc::new(Table::new(routes, &self.shared.table.load(), &mut self.upstreams)));
+        let Some((generation, table)) = table else { return Ok(()) };
+        self.shared.table.store(Arc::new(table));
+        drop(updating);
         if self.generation.is_none() {
             connection::start_workers(self.shared, &self.sockets.listeners, &self.stop)?;
             self.sockets.stop_predecessor();

@@ -10,6 +10,7 @@ use hyper::body::Incoming;
 use hyper::client::conn::TrySendError;
 use tokio::net::TcpStream;
 
+use crate::admission::Admission;
 use crate::body::{Progress, RequestBody};
 use crate::responses::Rejection;
 use crate::transport::{self, Sender, Transport};
@@ -26,6 +27,7 @@ const MAX_HELD: usize = 2_000;
 const MAX_REPEATS: usize = 2;
 
 const NO_BACKEND: Rejection = Rejection(StatusCode::SERVICE_UNAVAILABLE, "the service has no ready task");
+const REROUTED: Rejection = Rejection(StatusCode::SERVICE_UNAVAILABLE, "the route has changed; try again");
 const REFUSED: Rejection = Rejection(StatusCode::BAD_GATEWAY, "no task accepts connections on the port of this route");
 const NO_TLS: Rejection = Rejection(StatusCode::BAD_GATEWAY, "the TLS handshake with the task failed");
 const BROKEN: Rejection = Rejection(StatusCode::BAD_GATEWAY, "the task sent no valid response");
@@ -39,6 +41,8 @@ pub struct Forward<'a, 'r> {
     pub upstream: &'a Upstream,
     /// The upstream that has taken its place since the request began.
     pub successor: &'a (dyn Fn() -> Option<Arc<Upstream>> + Sync),
+    /// `None` for the proxy's own requests.
+    pub admission: Option<Admission<'a>>,
     pub transport: &'a Transport,
     /// `None` if all backends get the same request.
     pub adapt: Option<&'a Adapt<'a, 'r>>,
@@ -85,6 +89,7 @@ impl Forward<'_, '_> {
                 (tried, at, successor) = (Vec::new(), now(), (self.successor)());
                 continue;
             };
+            self.check(&lease.backend)?;
             let mut transport = self.transport;
             if let Some(adapt) = self.adapt {
                 (request, transport) = adapt(&lease.backend, request.into_body())?;
@@ -133,6 +138,7 @@ impl Forward<'_, '_> {
                 tried.clear();
                 continue;
             };
+            self.check(&lease.backend)?;
             if let Ok(stream) = transport::connect(lease.backend.address).await {
                 lease.backend.restore();
                 upstream.unavailable_since.store(0, Relaxed);
@@ -141,6 +147,10 @@ impl Forward<'_, '_> {
             lease.backend.eject();
             tried.push(lease.backend.address);
         }
+    }
+
+    fn check(&self, backend: &Backend) -> Result<(), Rejection> {
+        self.admission.as_ref().is_none_or(|admission| admission.covers(backend)).then_some(()).ok_or(REROUTED)
     }
 
     /// Waits a moment for a backend. `None` once the upstream has been unavailable for too long, so that a broken service fails fast.

@@ -17,6 +17,7 @@ use hyper_util::rt::TokioIo;
 use stack_proxy::protocol::HEALTH_PATH;
 
 use crate::access_log::Entry;
+use crate::admission::Admission;
 use crate::body::{Content, RequestBody, ResponseBody};
 use crate::connection::Client;
 use crate::forward::Forward;
@@ -108,6 +109,8 @@ enum Decision {
 }
 
 pub struct Target {
+    /// That of the table with `route`.
+    epoch: u64,
     pub route: Arc<Route>,
     pub authority: HeaderValue,
     pub origin: Origin,
@@ -161,7 +164,7 @@ fn decide(exchange: &mut Exchange, table: &Table, request: &Parts, raw_head: &[u
         return Ok(Decision::Respond(own(StatusCode::SERVICE_UNAVAILABLE, "text/html; charset=utf-8", page.clone())));
     }
     drop(name);
-    let target = Target { route: Arc::clone(route), authority, origin };
+    let target = Target { epoch: table.epoch, route: Arc::clone(route), authority, origin };
     match (route.options.respond(&target, request)?, &route.config.redirect) {
         (Some(response), _) => Ok(Decision::Respond(response)),
         (None, Some(base)) => redirect(format!("{base}{}", with_query(stripped(path, route), request))),
@@ -221,7 +224,12 @@ async fn forward(
             Ok((backend_request(Parts::clone(&head), body, route, protocol.clone())?, &route.options.transport))
         }
     });
+    let path = request.uri.path_and_query().cloned();
+    let lookup = |table: &Table| {
+        table.host(&headers::host_name(&target.authority).ok()?)?.route(path.as_ref()?.path()).ok()?.cloned()
+    };
     let forward = Forward {
+        admission: Some(Admission { shared, epoch: target.epoch, route, origin: target.origin, lookup: &lookup }),
         upstream: &route.upstream,
         successor: &|| Some(Arc::clone(&route.successor(&shared.table.load())?.upstream)),
         transport: &route.options.transport,

@@ -3,6 +3,7 @@
 //! Each worker thread has its own runtime and its own connections to backends, so a request never changes threads.
 
 mod access_log;
+mod admission;
 mod body;
 mod client_stream;
 mod coalescing;
@@ -54,6 +55,8 @@ type Error = Box<dyn std::error::Error + Send + Sync>;
 /// What all threads share.
 struct Shared {
     table: ArcSwap<Table>,
+    /// Held while the backends are ahead of the table.
+    updating: parking_lot::Mutex<()>,
     workers: usize,
     connections: AtomicUsize,
     /// The proxy accepts no connections, and closes the open ones after their requests.
@@ -104,6 +107,7 @@ fn run([http, https]: [&str; 2], predecessor: &Path, logs: &Path, build: &str) -
     };
     let shared = Box::leak(Box::new(Shared {
         table: ArcSwap::default(),
+        updating: parking_lot::Mutex::default(),
         workers,
         connections: AtomicUsize::new(0),
         is_stopping: AtomicBool::new(false),

@@ -53,7 +53,7 @@ pub enum Response {
     Failed(String),
 }
 
-#[derive(Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize)]
 pub struct ProtocolProbe {
     pub host: String,
     pub transport: Transport,

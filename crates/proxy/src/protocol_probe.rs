@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use http::uri::PathAndQuery;
-use http::{Request, StatusCode, header};
+use http::{Method, Request, StatusCode, header};
 use rustls::ContentType;
 use stack_proxy::protocol::{self, HEALTH_PATH, ProtocolProbe};
 use stack_tls::Verifier;
@@ -27,8 +27,23 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(600);
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Outcome {
     Response(StatusCode),
+    /// The successful response to [`Question::Page`].
+    Page,
     NoHandshake,
     Closed,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Question {
+    Options,
+    OptionsAfterProxyHeader,
+    Page,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Occasion {
+    Routine,
+    RouteChange,
 }
 
 /// Those of these upstreams whose backends all speak another protocol than a route.
@@ -48,14 +63,37 @@ fn protocol_id(route: &Route) -> u64 {
     route.options.transport.id() ^ u64::from(options.passthrough) ^ (u64::from(options.proxy_protocol) << 1)
 }
 
-/// Whether a task answers a `ClientHello` with anything but TLS. An alert is TLS, too: the probe has no server name or certificate.
+/// Whether a task answers a `ClientHello` with anything but TLS, or only with the other setting of the PROXY protocol.
 async fn lacks_tls(probe: &ProtocolProbe, address: SocketAddr) -> Option<bool> {
+    let attempt = async |with_header| timeout(ATTEMPT_TIMEOUT, client_hello(with_header, address)).await.ok()?;
+    Some(match attempt(probe.proxy_protocol).await? {
+        HelloOutcome::Tls => false,
+        HelloOutcome::Other => true,
+        HelloOutcome::Alert | HelloOutcome::Closed => attempt(!probe.proxy_protocol).await == Some(HelloOutcome::Tls),
+    })
+}
+
+#[derive(PartialEq, Eq)]
+enum HelloOutcome {
+    Tls,
+    /// No proof of anything: the probe has no server name or certificate.
+    Alert,
+    Other,
+    Closed,
+}
+
+async fn client_hello(proxy_protocol: bool, address: SocketAddr) -> Option<HelloOutcome> {
     let mut stream = transport::connect(address).await.ok()?;
-    let mut hello = crate::tcp::proxy_header(probe.proxy_protocol, &stream).ok()?;
+    let mut hello = crate::tcp::proxy_header(proxy_protocol, &stream).ok()?;
     let config = Arc::new(Verifier::insecure().client().ok()?.with_no_client_auth());
     rustls::ClientConnection::new(config, address.ip().into()).ok()?.write_tls(&mut hello).ok()?;
     stream.write_all(&hello).await.ok()?;
-    Some(stream.read_u8().await.is_ok_and(|first| matches!(ContentType::from(first), ContentType::Unknown(_))))
+    Some(match stream.read_u8().await.map(ContentType::from) {
+        Ok(ContentType::Unknown(_)) => HelloOutcome::Other,
+        Ok(ContentType::Alert) => HelloOutcome::Alert,
+        Ok(_) => HelloOutcome::Tls,
+        Err(_) => HelloOutcome::Closed,
+    })
 }
 
 /// A backend that does not react, as on a host that has just died, is no evidence that the route works.
@@ -85,7 +123,7 @@ async fn probe_backend(route: &Route, address: SocketAddr, is_known: bool) -> Op
     let protocol::Options { transport: ref own, passthrough, proxy_protocol, .. } = route.config.options;
     if !is_known {
         let probe = ProtocolProbe { host: route.host.to_string(), transport: own.clone(), passthrough, proxy_protocol };
-        return is_mismatch(&probe, address).await;
+        return is_mismatch(&probe, address, Occasion::Routine).await;
     }
     if passthrough || !own.tls {
         return Some(false);
@@ -95,40 +133,67 @@ async fn probe_backend(route: &Route, address: SocketAddr, is_known: bool) -> Op
 }
 
 /// `None` if the task does not react.
-pub async fn is_mismatch(probe: &ProtocolProbe, address: SocketAddr) -> Option<bool> {
+pub async fn is_mismatch(probe: &ProtocolProbe, address: SocketAddr, occasion: Occasion) -> Option<bool> {
     if probe.passthrough {
-        return timeout(ATTEMPT_TIMEOUT, lacks_tls(probe, address)).await.ok()?;
+        return lacks_tls(probe, address).await;
     }
     let (own, host) = (&probe.transport, probe.host.replace('*', "probe"));
-    let attempt =
-        async |config: &protocol::Transport| timeout(ATTEMPT_TIMEOUT, request(config, &host, address)).await.ok()?;
+    let ask = async |config: &protocol::Transport, question| {
+        timeout(ATTEMPT_TIMEOUT, request(config, &host, address, question)).await.ok()?
+    };
+    let attempt = async |config: &protocol::Transport| ask(config, Question::Options).await;
     let outcome = attempt(own).await?;
     match outcome {
         // nginx, Apache and Go answer plain HTTP on a TLS port with 400.
         Outcome::Response(status) if own.tls || status != StatusCode::BAD_REQUEST => return Some(false),
         Outcome::NoHandshake => return Some(true),
-        Outcome::Response(_) | Outcome::Closed => {}
+        Outcome::Response(_) | Outcome::Page | Outcome::Closed => {}
     }
     let responds = async |config| matches!(attempt(&config).await, Some(Outcome::Response(_)));
     if !own.tls && responds(protocol::Transport { tls: true, server_name: Some(host.clone()), ..own.clone() }).await {
         return Some(true);
     }
-    // The reverse is no fault: a route for HTTP/1 also serves gRPC.
-    let http1 = protocol::Transport { http2: false, ..own.clone() };
-    Some(own.http2 && outcome == Outcome::Closed && matches!(attempt(&http1).await?, Outcome::Response(_)))
+    if outcome != Outcome::Closed {
+        return Some(false);
+    }
+    let after_header = ask(own, Question::OptionsAfterProxyHeader).await;
+    // A server that does not expect the header takes it for a malformed request.
+    if matches!(after_header, Some(Outcome::Response(status)) if status != StatusCode::BAD_REQUEST && !status.is_server_error())
+    {
+        return Some(true);
+    }
+    let other = protocol::Transport { http2: !own.http2, ..own.clone() };
+    if own.http2 {
+        return Some(matches!(attempt(&other).await?, Outcome::Response(_)));
+    }
+    // A route for HTTP/1 also serves gRPC, so an existing one may work as it is meant to.
+    Some(
+        occasion == Occasion::RouteChange
+            && ask(&other, Question::Page).await == Some(Outcome::Page)
+            && ask(own, Question::Page).await == Some(Outcome::Closed),
+    )
 }
 
-async fn request(config: &protocol::Transport, host: &str, address: SocketAddr) -> Option<Outcome> {
-    let (transport, stream) = (Transport::new(config).ok()?, transport::connect(address).await.ok()?);
+async fn request(config: &protocol::Transport, host: &str, address: SocketAddr, question: Question) -> Option<Outcome> {
+    let (transport, mut stream) = (Transport::new(config).ok()?, transport::connect(address).await.ok()?);
+    let proxy_header = crate::tcp::proxy_header(question == Question::OptionsAfterProxyHeader, &stream).ok()?;
+    stream.write_all(&proxy_header).await.ok()?;
     let Ok(connection) = transport.handshake(stream, transport.key(config.http2)).await else {
         return Some(if config.tls { Outcome::NoHandshake } else { Outcome::Closed });
     };
-    let head = Request::options("/").header(header::HOST, host).header(header::USER_AGENT, "stack-proxy");
+    let (method, path) = if question == Question::Page { (Method::GET, "/") } else { (Method::OPTIONS, HEALTH_PATH) };
+    let head = Request::builder().method(method).header(header::HOST, host).header(header::USER_AGENT, "stack-proxy");
     let (mut head, body) = head.body(RequestBody::default()).ok()?.into_parts();
-    transport::set_target(&mut head, PathAndQuery::from_static(HEALTH_PATH), config.http2, config.tls)?;
+    transport::set_target(&mut head, PathAndQuery::from_static(path), config.http2, config.tls)?;
     let response = match connection.sender {
         Sender::Http1(mut sender) => sender.send_request(Request::from_parts(head, body)).await,
         Sender::Http2(mut sender) => sender.send_request(Request::from_parts(head, body)).await,
     };
-    Some(response.map_or(Outcome::Closed, |response| Outcome::Response(response.status())))
+    let Ok(response) = response else { return Some(Outcome::Closed) };
+    let is_grpc = response
+        .headers()
+        .get(header::CONTENT_TYPE)
+        .is_some_and(|value| value.as_bytes().starts_with(b"application/grpc"));
+    let is_page = question == Question::Page && response.status() < StatusCode::BAD_REQUEST && !is_grpc;
+    Some(if is_page { Outcome::Page } else { Outcome::Response(response.status()) })
 }

@@ -14,6 +14,8 @@ use crate::upstream::{Upstream, Upstreams};
 
 #[derive(Default)]
 pub struct Table {
+    /// Counts the tables of this process.
+    pub epoch: u64,
     exact: HashMap<String, Host>,
     /// By the name after `*.`.
     wildcards: HashMap<String, Host>,
@@ -119,6 +121,8 @@ impl Table {
         let alpn_challenges = alpn_challenges.into_iter().filter_map(load).collect();
         let mut table =
             Self { challenges, alpn_challenges, is_drained, trusted_proxies, access_log, timeouts, ..Self::default() };
+        upstreams.epoch += 1;
+        table.epoch = upstreams.epoch;
         for (name, config) in hosts {
             let (hosts, old, key) = match name.strip_prefix("*.") {
                 Some(parent) => (&mut table.wildcards, previous.wildcards.get(parent), parent),

@@ -9,6 +9,7 @@ use http::StatusCode;
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
 
+use crate::admission::Admission;
 use crate::connection::Client;
 use crate::forward::Forward;
 use crate::headers::Origin;
@@ -36,6 +37,8 @@ pub struct Relay {
     /// What the task gets first.
     pub prefix: Vec<u8>,
     pub route: Arc<Route>,
+    /// That of the table with `route`.
+    pub epoch: u64,
     /// The server name of the handshake.
     pub name: String,
 }
@@ -43,9 +46,11 @@ pub struct Relay {
 impl Relay {
     /// For the metrics, the connection is one request that lasts until it is established.
     pub async fn run(self, client: Arc<Client>) {
-        let (Self { mut stream, prefix, route, name }, table) = (self, &client.shared.table);
+        let (Self { mut stream, prefix, route, epoch, name }, table) = (self, &client.shared.table);
         let (started, origin) = (now(), Origin { client: client.address, is_https: true, is_relayed: false });
+        let lookup = |table: &Table| tls::tcp_route(table, &name).cloned();
         let forward = Forward {
+            admission: Some(Admission { shared: client.shared, epoch, route: &route, origin, lookup: &lookup }),
             upstream: &route.upstream,
             successor: &|| Some(Arc::clone(&route.successor(&table.load())?.upstream)),
             transport: &route.options.transport,

@@ -69,12 +69,13 @@ pub async fn accept(mut stream: TcpStream, shared: &Shared, http: &Arc<ServerCon
         let mut stream = StartHandshake::from_parts(accepted, stream).into_stream(Arc::new(config)).await.ok()?;
         return stream.shutdown().await.ok().and(None);
     }
+    let epoch = table.epoch;
     let route = tcp_route(&table, name).map(|route| (Arc::clone(route), name.to_owned()));
     let config = match route {
         Some(_) if table.host(name).is_some_and(|host| host.maintenance.is_some()) => return None,
         Some((route, name)) if route.config.options.passthrough => {
             let prefix = [proxy_header(route.config.options.proxy_protocol, &stream).ok()?, received].concat();
-            return Some(Session::Tcp(Relay { stream: Box::new(stream), prefix, route, name }));
+            return Some(Session::Tcp(Relay { stream: Box::new(stream), prefix, route, epoch, name }));
         }
         // Clients such as PostgreSQL's insist on their protocol. A task that speaks HTTP may not know HTTP/2.
         Some(_) => Arc::new(with_protocol(offered().min_by_key(|protocol| *protocol == b"h2"))),
@@ -87,6 +88,7 @@ pub async fn accept(mut stream: TcpStream, shared: &Shared, http: &Arc<ServerCon
             prefix: proxy_header(route.config.options.proxy_protocol, &stream.get_ref().0.0).ok()?,
             stream,
             route,
+            epoch,
             name,
         }),
         None => Session::Http(stream),

@@ -23,6 +23,8 @@ const MAX_DRAIN_MS: u64 = 8_000;
 
 /// One port of one task.
 pub struct Backend {
+    /// That of the first table whose routes were meant to reach it.
+    pub epoch: u64,
     pub address: SocketAddr,
     /// The value of its sticky cookie.
     pub cookie: String,
@@ -177,6 +179,8 @@ struct Retired {
 
 /// All upstreams. Owned by the control thread.
 pub struct Upstreams {
+    /// That of the newest table.
+    pub epoch: u64,
     workers: usize,
     by_name: HashMap<String, Arc<Upstream>>,
     retired: Vec<Retired>,
@@ -196,7 +200,7 @@ pub fn task_cookie(task: &str) -> String {
 
 impl Upstreams {
     pub fn new(workers: usize) -> Self {
-        Self { workers, by_name: HashMap::new(), retired: Vec::new(), revision: 0 }
+        Self { epoch: 0, workers, by_name: HashMap::new(), retired: Vec::new(), revision: 0 }
     }
 
     pub fn get(&mut self, name: &str) -> Arc<Upstream> {
@@ -221,6 +225,7 @@ impl Upstreams {
                 old.remove(&key).cloned().unwrap_or_else(|| {
                     upstream.unavailable_since.store(0, Relaxed);
                     Arc::new(Backend {
+                        epoch: self.epoch,
                         address: key.0,
                         cookie: key.1,
                         requests: AtomicUsize::new(0),

@@ -100,6 +100,7 @@ impl ForwardAuth {
             None => Ok((subrequest(&self.config.transport)?, transport)),
         };
         let forward = Forward {
+            admission: None,
             upstream,
             successor,
             transport,

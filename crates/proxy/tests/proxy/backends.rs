@@ -70,6 +70,31 @@ async fn requests_are_held_for_a_bounded_time_while_no_task_is_ready() {
 }
 
 #[tokio::test]
+async fn a_held_request_reaches_no_task_that_came_with_other_rules() {
+    let changes: [fn(&mut Proxy); 4] = [
+        |proxy| proxy.route("/").allow = vec!["192.0.2.0/24".parse().unwrap()],
+        |proxy| proxy.route("/admin").users = Some(Default::default()),
+        |proxy| "other".clone_into(&mut proxy.route("/admin").upstream),
+        |proxy| drop(proxy.routes.hosts.remove("plain.test")),
+    ];
+    for change in changes {
+        let (listener, address) = listen().await;
+        let mut proxy = Proxy::start(&[address]).await;
+        proxy.route("/").hold = DEADLINE;
+        proxy.update().await;
+        let held = tokio::spawn(proxy.send("GET /admin", ""));
+        // The task ends with the request, which has thus been admitted.
+        let connection = listener.accept().await.unwrap();
+        drop((listener, connection));
+        change(&mut proxy);
+        proxy.set_backends(&[echo("private").await.0]);
+        proxy.update().await;
+        let response = held.await.unwrap();
+        assert!(response.contains("the route has changed"), "{response}");
+    }
+}
+
+#[tokio::test]
 async fn a_draining_task_finishes_its_requests_and_a_lost_one_is_given_up() {
     let ((listener, old), (new, _)) = (listen().await, echo("new").await);
     let mut proxy = Proxy::start(&[old]).await;

@@ -1,9 +1,11 @@
-//! The same requests of curl through this proxy and through nginx, to Python's HTTP server.
+//! The same requests of curl through this proxy and through nginx, to Python's HTTP server; and nginx as a task.
 
 use std::process::Stdio;
 
+use stack_proxy::protocol::{ProtocolProbe, Transport};
 use tokio::io::{AsyncBufReadExt as _, BufReader};
-use tokio::process::Command;
+use tokio::net::UnixStream;
+use tokio::process::{Child, Command};
 
 use crate::harness::{Proxy, wait};
 
@@ -79,9 +81,22 @@ const DIFFERENT: [(&str, &str); 5] = [
     ("/ -H Proxy:evil", " 200"),
 ];
 
+/// `root` has its certificate in `tls.pem`.
+fn start_nginx(root: &str, server: &str) -> Child {
+    let paths =
+        ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"].map(|kind| format!("{kind}_temp_path t;")).concat();
+    let settings = format!(
+        "daemon off; master_process off; pid pid; error_log stderr crit; events {{}}
+         http {{ access_log off; underscores_in_headers on; {paths}
+           server {{ ssl_certificate tls.pem; ssl_certificate_key tls.pem; {server} }} }}"
+    );
+    std::fs::write(format!("{root}/nginx.conf"), settings).unwrap();
+    let mut nginx = Command::from(stack_testenv::command("nginx"));
+    nginx.args(["-p", root, "-c", "nginx.conf"]).kill_on_drop(true).spawn().unwrap()
+}
+
 #[tokio::test]
 async fn ordinary_requests_arrive_as_through_nginx() {
-    let mut nginx = Command::from(stack_testenv::command("nginx"));
     let mut server = Command::new("python3")
         .args(["-c", SERVER])
         .stdout(Stdio::piped())
@@ -96,19 +111,11 @@ async fn ordinary_requests_arrive_as_through_nginx() {
     let root = proxy.directory.path().display().to_string();
     std::fs::write(format!("{root}/tls.pem"), host.certificate.as_ref().unwrap()).unwrap();
     proxy.update().await;
-    let (socket, paths) = (
-        format!("{root}/nginx"),
-        ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"].map(|kind| format!("{kind}_temp_path t;")).concat(),
-    );
-    let settings = format!(
-        "daemon off; master_process off; pid pid; error_log stderr crit; events {{}}
-         http {{ access_log off; underscores_in_headers on; {paths}
-           server {{ listen unix:{socket} ssl http2; ssl_certificate tls.pem; ssl_certificate_key tls.pem;
-             location / {{ proxy_pass http://127.0.0.1:{port}; proxy_http_version 1.1; proxy_set_header Host $http_host; }} }} }}"
-    );
-    std::fs::write(format!("{root}/nginx.conf"), settings).unwrap();
-    let _nginx = nginx.args(["-p", &root, "-c", "nginx.conf"]).kill_on_drop(true).spawn().unwrap();
-    wait("nginx", async || tokio::net::UnixStream::connect(&socket).await.is_ok()).await;
+    let socket = format!("{root}/nginx");
+    let location =
+        format!("proxy_pass http://127.0.0.1:{port}; proxy_http_version 1.1; proxy_set_header Host $http_host;");
+    let _nginx = start_nginx(&root, &format!("listen unix:{socket} ssl http2; location / {{ {location} }}"));
+    wait("nginx", async || UnixStream::connect(&socket).await.is_ok()).await;
 
     let both = async |request: &str, version: &str| {
         let line = format!("https://tls.test{request} {version} -g --path-as-is -w");
@@ -122,5 +129,42 @@ async fn ordinary_requests_arrive_as_through_nginx() {
     for (request, expected) in DIFFERENT {
         let (ours, theirs) = both(request, "--http1.1").await;
         assert!(ours != theirs && ours.contains(expected), "{request}:\n{ours}\n{theirs}");
+    }
+}
+
+#[tokio::test]
+async fn the_probe_tells_the_listeners_of_nginx_apart() {
+    let probe = |http2, passthrough, proxy_protocol| ProtocolProbe {
+        host: "tls.test".to_owned(),
+        transport: Transport { http2, ..Transport::default() },
+        passthrough,
+        proxy_protocol,
+    };
+    let cases = [
+        ("", probe(false, false, false), false),
+        ("proxy_protocol", probe(false, false, false), true),
+        ("http2", probe(true, false, false), false),
+        ("ssl", probe(false, true, false), false),
+        ("ssl", probe(false, true, true), true),
+        ("ssl proxy_protocol", probe(false, true, true), false),
+        ("ssl proxy_protocol", probe(false, true, false), true),
+    ];
+    let proxy = Proxy::start(&[]).await;
+    let root = proxy.directory.path().display().to_string();
+    std::fs::write(format!("{root}/tls.pem"), proxy.routes.hosts["tls.test"].certificate.as_ref().unwrap()).unwrap();
+    let listeners: String =
+        cases.iter().enumerate().map(|(index, case)| format!("listen unix:{root}/{index} {};", case.0)).collect();
+    let _nginx = start_nginx(&root, &format!("{listeners} return 200;"));
+    for (index, (parameters, probe, expected)) in cases.into_iter().enumerate() {
+        let ((listener, address), socket) = (crate::harness::listen().await, format!("{root}/{index}"));
+        wait("nginx", async || UnixStream::connect(&socket).await.is_ok()).await;
+        tokio::spawn(async move {
+            loop {
+                let (mut client, mut server) =
+                    (listener.accept().await.unwrap().0, UnixStream::connect(&socket).await.unwrap());
+                tokio::spawn(async move { tokio::io::copy_bidirectional(&mut client, &mut server).await });
+            }
+        });
+        wait(parameters, async || proxy.process.is_mismatch(address, probe.clone()).await == Some(expected)).await;
     }
 }

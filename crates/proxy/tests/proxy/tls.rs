@@ -2,7 +2,8 @@
 
 use std::sync::atomic::Ordering::SeqCst;
 
-use stack_proxy::protocol::{ANY_HOST, Host, OlderTasks, Route, Transport, Update};
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use stack_proxy::protocol::{ANY_HOST, Host, OlderTasks, ProtocolProbe, Route, Transport, Update};
 
 use crate::harness::{Proxy, echo, listen, read_until, route};
 
@@ -148,4 +149,25 @@ async fn a_tcp_route_gets_the_decrypted_bytes_of_permitted_clients() {
     assert!(!ending.starts_with("curl: (28)"), "new access rules end the connection");
     let rest = format!(" {}\r\nGET / HTTP/1.1\r\n", proxy.process.https.port());
     assert!(received.starts_with("PROXY TCP4 127.0.0.1 127.0.0.1 ") && received.contains(&rest), "{received}");
+}
+
+#[tokio::test]
+async fn a_route_for_http1_may_lead_to_a_port_for_http2_only_if_that_speaks_grpc() {
+    for (content_type, expected) in [("text/html", true), ("application/grpc", false)] {
+        let (listener, address) = listen().await;
+        let respond = hyper::service::service_fn(move |_| async move {
+            http::Response::builder().header("content-type", content_type).body(String::new())
+        });
+        tokio::spawn(async move {
+            let server = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
+            loop {
+                tokio::spawn(server.serve_connection(TokioIo::new(listener.accept().await.unwrap().0), respond));
+            }
+        });
+        let proxy = Proxy::start(&[address]).await;
+        let (host, transport) = ("plain.test".to_owned(), Transport::default());
+        let probe = ProtocolProbe { host, transport, passthrough: false, proxy_protocol: false };
+        let is_right = async || proxy.process.is_mismatch(address, probe.clone()).await == Some(expected);
+        crate::harness::wait(content_type, is_right).await;
+    }
 }

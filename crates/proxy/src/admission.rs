@@ -1,0 +1,36 @@
+//! A request can outlast the table that admitted it: it is held, or waits for a handshake or a login. A later table may add
+//! backends to its upstream that rely on other access rules, or speak another protocol.
+
+use std::sync::Arc;
+
+use crate::headers::Origin;
+use crate::table::{Route, Table};
+use crate::upstream::Backend;
+use crate::{Shared, options};
+
+pub struct Admission<'a> {
+    pub shared: &'a Shared,
+    /// That of the table with `route`.
+    pub epoch: u64,
+    pub route: &'a Route,
+    pub origin: Origin,
+    /// Finds the route of the request in another table.
+    pub lookup: &'a (dyn Fn(&Table) -> Option<Arc<Route>> + Sync),
+}
+
+impl Admission<'_> {
+    pub fn covers(&self, backend: &Backend) -> bool {
+        if backend.epoch <= self.epoch {
+            return true;
+        }
+        // The backends of an update appear before its table.
+        drop(self.shared.updating.lock());
+        let framing = |route: &Route| (route.config.options.passthrough, route.config.options.proxy_protocol);
+        (self.lookup)(&self.shared.table.load()).is_some_and(|current| {
+            options::admit(&current, self.origin).is_ok()
+                && (self.route.options.needs_login() || !current.options.needs_login())
+                && framing(&current) == framing(self.route)
+                && current.upstream.members().iter().any(|member| member.address == backend.address)
+        })
+    }
+}
