@@ -102,7 +102,7 @@ fn cover_former_names<'a>(
     for (name, pem) in certificates {
         if let Some(path) = wildcards.get(&wildcard_of(name))
             && document.routes.iter().all(|served| served.route.host != *name)
-            && document.split_off(name, path).is_some()
+            && document.split_off(name, path, false).is_some()
         {
             document.certificates.insert(name.clone(), pem.clone());
         }

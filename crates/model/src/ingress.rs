@@ -191,6 +191,17 @@ pub fn serving_route<'a>(
     routes.filter(|route| route.host == host && is_prefix(&route.path)).max_by_key(|route| route.path.len())
 }
 
+/// [`serving_route`], where `is_tcp` decides if the name has a TCP route beside routes for plain HTTP.
+pub fn serving_route_as<'a>(
+    routes: impl Iterator<Item = &'a IngressRoute> + Clone,
+    host: &str,
+    path: &str,
+    is_tcp: bool,
+) -> Option<&'a IngressRoute> {
+    let any = serving_route(routes.clone(), host, path)?;
+    serving_route(routes.filter(|route| route.host == any.host && route.is_tcp() == is_tcp), host, path).or(Some(any))
+}
+
 /// How an ACME CA validates a name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Challenge {
@@ -356,12 +367,18 @@ pub struct IngressDocument {
 impl IngressDocument {
     #[must_use]
     pub fn serving(&self, host: &str, path: &str) -> Option<&ServedRoute> {
-        let route = serving_route(self.routes.iter().map(|served| &served.route), host, path)?;
+        self.serving_as(host, path, false)
+    }
+
+    /// See [`serving_route_as`].
+    #[must_use]
+    pub fn serving_as(&self, host: &str, path: &str, is_tcp: bool) -> Option<&ServedRoute> {
+        let route = serving_route_as(self.routes.iter().map(|served| &served.route), host, path, is_tcp)?;
         self.routes.iter().find(|served| std::ptr::eq(&served.route, route))
     }
 
     /// Gives an address a route of its own, if it has only that of a wildcard or of a shorter path.
-    pub fn split_off(&mut self, host: &str, path: &str) -> Option<&mut ServedRoute> {
+    pub fn split_off(&mut self, host: &str, path: &str, is_tcp: bool) -> Option<&mut ServedRoute> {
         let wildcard = self.serving(host, path)?.route.host.clone();
         if wildcard != host {
             let mut inherited: Vec<_> =
@@ -371,12 +388,13 @@ impl IngressDocument {
             self.certificates.extend(self.certificates.get(&wildcard).map(|pem| (host.to_owned(), pem.clone())));
             self.maintenance.extend(self.maintenance.get(&wildcard).map(|page| (host.to_owned(), page.clone())));
         }
-        if let Some(mut own) = self.serving(host, path).filter(|served| served.route.path != path).cloned() {
+        if let Some(mut own) = self.serving_as(host, path, is_tcp).filter(|served| served.route.path != path).cloned() {
             let shorter = std::mem::replace(&mut own.route.path, path.to_owned());
             own.prefix.get_or_insert(shorter);
             self.routes.push(own);
         }
-        self.routes.iter_mut().find(|served| served.route.host == host && served.route.path == path)
+        let own = self.routes.iter_mut().filter(|served| served.route.host == host && served.route.path == path);
+        own.min_by_key(|served| served.route.is_tcp() != is_tcp)
     }
 }
 

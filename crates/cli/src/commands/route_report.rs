@@ -7,7 +7,7 @@ use stack_api::ingress::RouteView;
 use stack_api::views::StackDetail;
 use stack_api::{Client, routes};
 use stack_model::Timestamp;
-use stack_model::ingress::{ANY_HOST, IngressRoute, Tls, serving_route, wildcard_of};
+use stack_model::ingress::{ANY_HOST, IngressRoute, Tls, serving_route, serving_route_as, wildcard_of};
 use stack_model::report::LISTEN_TIMEOUT;
 
 use super::ingress::{APPLY_TIMEOUT, closed_addresses, fetch, require_proxies, target, wait, warn_about_proxies};
@@ -128,7 +128,8 @@ impl RouteReport {
 }
 
 fn successor<'a>(old: &RouteView, after: &'a [RouteView]) -> Option<&'a RouteView> {
-    let route = serving_route(after.iter().map(|new| &new.route), &old.route.host, &old.route.path)?;
+    let route =
+        serving_route_as(after.iter().map(|new| &new.route), &old.route.host, &old.route.path, old.route.is_tcp())?;
     after.iter().find(|new| new.route == *route)
 }
 
@@ -152,9 +153,9 @@ fn lost_rules(before: &[RouteView], after: &[RouteView]) -> impl Iterator<Item =
     let mut lost = BTreeSet::new();
     for host in all().map(|route| &route.host).collect::<BTreeSet<_>>() {
         let names = [host.as_str(), &wildcard_of(host), ANY_HOST];
-        for path in all().filter(|route| names.contains(&route.host.as_str())).map(|route| &route.path) {
-            let [old, new] =
-                [before, after].map(|views| serving_route(views.iter().map(|view| &view.route), host, path));
+        for route @ IngressRoute { path, .. } in all().filter(|route| names.contains(&route.host.as_str())) {
+            let [old, new] = [before, after]
+                .map(|views| serving_route_as(views.iter().map(|view| &view.route), host, path, route.is_tcp()));
             if let Some((old, rule)) = old.zip(new).and_then(|(old, new)| Some((old, new.lost_rule(old)?))) {
                 let url = IngressRoute { host: host.clone(), path: path.clone(), ..old.clone() }.url();
                 lost.insert(format!("{url} no longer has `{rule}`"));

@@ -153,7 +153,9 @@ pub(super) fn check_partial(
     is_changed: impl Fn(&ServiceName) -> bool,
 ) -> Result<(), Failure> {
     for (key, _, old) in state.ingress.routes().filter(|(key, ..)| key.stack == spec.name && is_changed(&key.service)) {
-        let Some(new) = ingress::serving_route(routes_of(spec), &old.host, &old.path) else { continue };
+        let Some(new) = ingress::serving_route_as(routes_of(spec), &old.host, &old.path, old.is_tcp()) else {
+            continue;
+        };
         let owner = spec.services.iter().find(|(_, service)| service.ingress.contains(new)).map(|(name, _)| name);
         if let (Some(rule), Some(owner)) = (new.lost_rule(old), owner.filter(|owner| !is_changed(owner))) {
             let message = format!("without the route of `{key}`, `{owner}` would serve {} without `{rule}`", old.url());

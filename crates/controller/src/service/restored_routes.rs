@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use stack_certificates::x509;
-use stack_model::ingress::{IngressRoute, serving_route, users};
+use stack_model::ingress::{IngressRoute, serving_route_as, users};
 use stack_model::{Content, StackSpec, Timestamp};
 use stack_planner::State;
 use stack_planner::ingress::certificate_in;
@@ -33,7 +33,8 @@ pub(super) fn warnings(state: &State, restored: &StackSpec) -> BTreeSet<String> 
     let Some(present) = state.stacks.get(&restored.name).map(|stack| &*stack.spec) else { return warnings };
     let logins = |spec, route: &IngressRoute| users(content(state, spec, route.basic_auth.as_ref()?)?).ok();
     for address in routes_of(present).chain(routes_of(restored)) {
-        let routes = [present, restored].map(|spec| serving_route(routes_of(spec), &address.host, &address.path));
+        let routes = [present, restored]
+            .map(|spec| serving_route_as(routes_of(spec), &address.host, &address.path, address.is_tcp()));
         let ([Some(now), Some(then)], url) = (routes, address.url()) else { continue };
         if let Some((now, then)) = logins(present, now).zip(logins(restored, then))
             && then.iter().any(|(user, hash)| now.get(user) != Some(hash))
@@ -53,10 +54,11 @@ pub(super) fn warnings(state: &State, restored: &StackSpec) -> BTreeSet<String> 
 /// Also those that `stack` finds by itself.
 pub(super) fn warnings_for_docker(state: &State, restored: &StackSpec) -> BTreeSet<String> {
     let present = state.stacks.get(&restored.name).into_iter().flat_map(|stack| routes_of(&stack.spec));
-    let lost = present.filter_map(|now| match serving_route(routes_of(restored), &now.host, &now.path) {
-        Some(then) => Some(format!("{} no longer has `{}`", now.url(), then.lost_rule(now)?)),
-        None => Some(format!("{} no longer has a route", now.url())),
-    });
+    let lost =
+        present.filter_map(|now| match serving_route_as(routes_of(restored), &now.host, &now.path, now.is_tcp()) {
+            Some(then) => Some(format!("{} no longer has `{}`", now.url(), then.lost_rule(now)?)),
+            None => Some(format!("{} no longer has a route", now.url())),
+        });
     lost.chain(warnings(state, restored)).collect()
 }
 

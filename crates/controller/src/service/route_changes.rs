@@ -98,11 +98,21 @@ fn check_change_of_kind(
         let has_login = route.basic_auth.is_some() || route.options.forward_auth.is_some();
         route.path != "/" || has_login || (!route.is_tcp() && has_plain(&route.host))
     };
+    let serving = |spec, host: &str| serving_route(routes_of(spec), host, "/").map(|route| &route.host);
     let loses_tasks = |host: &str| {
-        spec.services.iter().any(|(name, new)| new.ingress.iter().any(|route| route.host == host) && !keeps_tasks(name))
+        let is_own = |route: &IngressRoute| route.host == host || Some(&route.host) == serving(spec, host);
+        spec.services.iter().any(|(name, new)| new.ingress.iter().any(is_own) && !keeps_tasks(name))
     };
-    let mut changing =
-        all.clone().filter(|tcp| tcp.is_tcp() && all.clone().filter(needs_http).any(|http| http.host == tcp.host));
+    let has_https_wildcard = |host: &str| {
+        [&*stack.spec, spec].into_iter().any(|spec| {
+            let wildcard = serving(spec, host);
+            routes_of(spec).any(|route| Some(&route.host) == wildcard && route.tls.is_terminated() && !route.is_tcp())
+        })
+    };
+    let mut changing = all.clone().filter(|route| route.is_tcp()).filter(|tcp| {
+        all.clone().filter(needs_http).any(|http| http.host == tcp.host)
+            || (has_plain(&tcp.host) && has_https_wildcard(&tcp.host))
+    });
     let Some(tcp) = changing.find(|tcp| loses_tasks(&tcp.host)) else { return Ok(()) };
     let message = format!(
         "{} has paths or logins, or a route for plain HTTP, and cannot change between HTTP and TCP while its tasks are replaced",

@@ -74,12 +74,12 @@ impl IngressDocument {
             restored.is_compared = true;
             for ServedRoute { route, service, .. } in self.routes.iter().chain(&previous.routes) {
                 let address = format!("{}{}", route.host, route.path);
-                let Some(new) = self.serving(&route.host, &route.path) else {
+                let Some(new) = self.serving_as(&route.host, &route.path, route.is_tcp()) else {
                     // Nothing serves it, and an operator must learn of that.
                     restored.close(&service.stack, address);
                     continue;
                 };
-                let old = previous.serving(&route.host, &route.path);
+                let old = previous.serving_as(&route.host, &route.path, route.is_tcp());
                 let was_in_maintenance =
                     previous.maintenance.contains_key(&route.host) && !self.maintenance.contains_key(&route.host);
                 let stack =

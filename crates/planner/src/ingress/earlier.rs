@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use stack_model::ingress::{IngressDocument, IngressRoute, OlderTasks, serving_route, wildcard_of};
 use stack_model::{ContentId, ServiceKey, StackName, Task, TaskId};
 
-use super::handover::is_updated;
+use super::handover::{is_updated, kind};
 use super::redirects::{final_route, keep_local_redirects, redirect_target, redirected_to};
 use super::{Ingress, RoutedService};
 use crate::rollout::is_current;
@@ -87,9 +87,9 @@ impl EarlierRoutes {
 
     /// How its tasks get the requests of a present route.
     fn for_route(&self, state: &State, stack: &StackName, new: &IngressRoute) -> Option<OlderTasks> {
-        let routes = self.routes.iter().filter(|old| old.port.is_some() && old.is_tcp() == new.is_tcp());
+        let routes = self.routes.iter().filter(|old| old.port.is_some() && kind(old) == kind(new));
         let serving = |host: &str| {
-            let with_redirects = self.routes.iter().filter(|old| old.is_tcp() == new.is_tcp());
+            let with_redirects = self.routes.iter().filter(|old| kind(old) == kind(new));
             final_route(with_redirects, host, &new.path).or_else(|| serving_route(routes.clone(), host, &new.path))
         };
         let redirected = || {
@@ -150,15 +150,17 @@ fn merged_addresses<'a>(
 /// address as they did.
 pub(super) fn keep_removed_paths(state: &State, document: &mut IngressDocument) {
     for (key, routed) in &state.ingress.services {
-        for (host, path) in merged_addresses(&state.ingress, &key.stack, routed) {
-            let Some(wider) = document.serving(host, path).filter(|served| served.service == *key) else { continue };
+        let addresses = merged_addresses(&state.ingress, &key.stack, routed).into_iter();
+        for ((host, path), is_tcp) in addresses.flat_map(|address| [(address, false), (address, true)]) {
+            let wider = document.serving_as(host, path, is_tcp);
+            let Some(wider) = wider.filter(|one| one.service == *key && one.route.is_tcp() == is_tcp) else { continue };
             let address = IngressRoute { host: host.to_owned(), path: path.clone(), ..wider.route.clone() };
             let older = older_tasks(state, &key.stack, &routed.earlier, &address);
             let is_known = |one: &OlderTasks| routed.earlier.iter().any(|earlier| earlier.routes.contains(&one.route));
             if address.port.is_some()
                 && older != wider.older
                 && older.iter().any(is_known)
-                && let Some(served) = document.split_off(host, path)
+                && let Some(served) = document.split_off(host, path, is_tcp)
             {
                 // A predecessor also knows tasks that a rollback has made current again.
                 served

@@ -247,6 +247,21 @@ pub(crate) fn needs_atomic_release(old: &StackSpec, new: &StackSpec) -> bool {
         .any(|(taker, _)| old.services.iter().any(|(name, was)| name != taker && has_own(was, new.services.get(name))))
 }
 
+/// The route that has had the requests of this one. Port 443 of a name has either a TCP route or HTTP routes, so one kind
+/// replaces the other.
+pub(super) fn replaced<'a>(before: &'a Ingress, key: &ServiceKey, route: &IngressRoute) -> Option<OwnedRoute<'a>> {
+    let on_same_port = |old: &&IngressRoute| (old.tls == Tls::None) == (route.tls == Tls::None);
+    before.same_address(key, route).next().filter(|(.., old)| on_same_port(old)).or_else(|| {
+        let mut routes: Vec<_> = before.of_stack(&key.stack).flat_map(|(_, routed)| &routed.routes).collect();
+        let host = &serving_route(routes.iter().copied(), &route.host, &route.path)?.host;
+        routes.retain(|old| old.host == *host);
+        let old = serving_route(routes.iter().copied().filter(on_same_port), host, &route.path).or_else(|| {
+            serving_route(routes.iter().copied().filter(|old| kind(old) == kind(route)), host, &route.path)
+        })?;
+        before.same_address(key, old).next()
+    })
+}
+
 /// The revision at which a route came from another service, and that service if it may still get the requests.
 fn origin(
     before: &Ingress,
@@ -254,19 +269,7 @@ fn origin(
     key: &ServiceKey,
     route: &IngressRoute,
 ) -> Option<(u64, Option<Predecessor>)> {
-    // Port 443 of a name has either a TCP route or HTTP routes, so one kind replaces the other.
-    let is_replaced = |old: &&IngressRoute| {
-        (&old.host, &old.path) == (&route.host, &route.path) && old.tls != Tls::None && route.tls != Tls::None
-    };
-    let of_other_kind = before
-        .of_stack(&key.stack)
-        .filter_map(|(owner, routed)| Some((owner, routed, routed.routes.iter().find(is_replaced)?)));
-    let of_wider_route = std::iter::once_with(|| {
-        let routes: Vec<_> = before.of_stack(&key.stack).flat_map(|(_, routed)| &routed.routes).collect();
-        let old = serving_route(routes.iter().copied(), &route.host, &route.path)?;
-        before.same_address(key, old).next().filter(|_| kind(old) == kind(route))
-    });
-    let found = before.same_address(key, route).chain(of_other_kind).chain(of_wider_route.flatten()).next();
+    let found = replaced(before, key, route);
     let is_redirect = |(_, routed, old): OwnedRoute<'_>| old.port.is_none() && routed.predecessor(old).is_none();
     let found = match found {
         Some(found) if route.port.is_some() && is_redirect(found) => {

@@ -162,7 +162,8 @@ pub(super) fn enforce(
 ) {
     let protected = state.ingress.services.iter().filter_map(|(key, routed)| Some((key, routed.protection.as_ref()?)));
     let all = protected.flat_map(|(key, kept)| kept.routes.iter().map(move |former| (key, &kept.tasks, former)));
-    all.clone().for_each(|(.., former)| _ = document.split_off(&former.route.host, &former.route.path));
+    all.clone()
+        .for_each(|(.., FormerRoute { route, .. })| _ = document.split_off(&route.host, &route.path, route.is_tcp()));
     for (key, tasks, FormerRoute { route: former, users }) in all {
         let mut own = document.routes.iter_mut().filter(|served| served.service.stack == key.stack);
         let Some(served) = own.find(|served| served.route.has_same_address(former)) else { continue };

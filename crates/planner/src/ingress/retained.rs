@@ -7,7 +7,6 @@ use stack_model::ServiceKey;
 use stack_model::ingress::{ANY_HOST, IngressRoute, Tls, serving_route, wildcard_of};
 
 use super::Ingress;
-use super::handover::kind;
 use super::redirects::redirect_target;
 use crate::state::State;
 
@@ -42,14 +41,14 @@ impl<'a> Hosts<'a> {
     }
 
     /// A route for exactly this address that does the same.
-    fn equivalent(&self, host: &str, path: &str) -> Option<Address<'a>> {
+    fn equivalent(&self, host: &str, path: &str, is_tcp: bool) -> Option<Address<'a>> {
         let routes = self.serving(host);
-        let wider = serving_route(routes.iter().map(|(_, route)| *route), host, path)?;
+        let wider = serving_route(routes.iter().map(|one| one.1).filter(|route| route.is_tcp() == is_tcp), host, path)?;
         let (owner, _) = routes.iter().find(|(_, route)| std::ptr::eq(*route, wider))?;
         let tls = if wider.needs_dns() && wider.host != host { Tls::AcmeDns } else { wider.tls.clone() };
         let route = IngressRoute { host: host.to_owned(), path: path.to_owned(), tls, ..wider.clone() };
         let prefix = (wider.strip_path && wider.path != path).then(|| wider.path.clone());
-        (!wider.is_tcp() || (wider.host != host && wider.path == path)).then_some(Address { owner, route, prefix })
+        Some(Address { owner, route, prefix })
     }
 }
 
@@ -81,9 +80,6 @@ pub(super) fn sites<'a>(before: &'a Ingress, state: &'a State, key: &'a ServiceK
 fn routes<'a>(old: &Hosts<'a>, new: &Hosts<'a>, host: &str) -> Vec<Address<'a>> {
     let declared = new.0.get(host).cloned().unwrap_or_default();
     let own = || old.serving(host).iter().chain(new.serving(host));
-    if declared.is_empty() && own().map(|(_, route)| kind(route)).collect::<BTreeSet<_>>().len() > 1 {
-        return Vec::new();
-    }
     let targets = |name| old.serving(name).iter().filter_map(|(_, route)| redirect_target(route));
     let former_targets = targets(host).chain(targets(host).flat_map(targets));
     let leads_here = |(_, route): &Owned<'_>| redirect_target(route) == Some(host);
@@ -93,10 +89,17 @@ fn routes<'a>(old: &Hosts<'a>, new: &Hosts<'a>, host: &str) -> Vec<Address<'a>> 
     let related = former_targets.chain(redirected).flat_map(|name| old.serving(name).iter().chain(new.serving(name)));
     let mut paths: BTreeSet<&String> = own().chain(related).map(|(_, route)| &route.path).collect();
     paths.retain(|path| declared.iter().all(|(_, route)| route.path != **path));
-    let mut retained: Vec<_> = paths.into_iter().filter_map(|path| new.equivalent(host, path)).collect();
+    let had_tls = |path: &str| old.serving(host).iter().any(|(_, route)| route.path == path && route.tls != Tls::None);
+    let tcp = paths.iter().filter(|path| **path == "/" || had_tls(path));
+    let mut retained: Vec<_> = tcp.filter_map(|path| new.equivalent(host, path, true)).collect();
+    // A name cannot have plain routes while its old tasks get HTTPS requests.
+    if retained.is_empty() || old.serving(host).iter().any(|(_, route)| route.tls == Tls::None) {
+        retained.extend(paths.into_iter().filter_map(|path| new.equivalent(host, path, false)));
+    }
     // A removed name keeps its certificate.
-    if let Some((_, former)) = old.0.get(host).and_then(|routes| routes.first()).filter(|_| declared.is_empty()) {
-        retained.iter_mut().for_each(|one| one.route.tls = former.tls.clone());
+    let suits = |route: &IngressRoute| route.tls.is_terminated() || own().all(|(_, route)| !route.is_tcp());
+    if let Some((_, former)) = old.0.get(host).into_iter().flatten().find(|one| declared.is_empty() && suits(one.1)) {
+        retained.iter_mut().filter(|one| suits(&one.route)).for_each(|one| one.route.tls = former.tls.clone());
     }
     retained
 }

@@ -7,6 +7,7 @@ use stack_model::ingress::{IngressRoute, Tls, serving_route, wildcard_of};
 use stack_model::{Content, ServiceKey, Timestamp};
 
 use super::certificates::Issuer;
+use super::handover::replaced;
 use super::{Ingress, certificate};
 use crate::shared_map::sides;
 use crate::state::State;
@@ -34,6 +35,14 @@ pub fn is_waiting(ingress: &Ingress, route: &IngressRoute, now: Timestamp) -> bo
 pub(super) fn track(before: &State, state: &mut State) {
     let mut former = state.ingress.former_tls.clone();
     for (old, new) in before.ingress.services.diff(&state.ingress.services).map(sides) {
+        for (key, route) in new.iter().flat_map(|(key, new)| new.routes.iter().map(move |route| (key, route))) {
+            // The proxy does that for `*`, which may belong to any stack.
+            let wider = replaced(&before.ingress, key, route).filter(|(.., old)| old.host.starts_with("*."));
+            if let Some((owner, _, wider)) = wider.filter(|(.., old)| old.tls == Tls::Passthrough) {
+                let own = Box::new(IngressRoute { host: route.host.clone(), ..wider.clone() });
+                former.insert(route.host.clone(), FormerTls::Passthrough(owner.clone(), own));
+            }
+        }
         let Some((key, old)) = old else { continue };
         for route in old.routes.iter().filter(|route| route.tls == Tls::Passthrough) {
             former.insert(route.host.clone(), FormerTls::Passthrough(key.clone(), Box::new(route.clone())));

@@ -250,6 +250,8 @@ fn a_name_is_passed_through_until_it_has_its_certificate() {
     };
     assert!(is_passed(&mut cluster, &terminated));
     assert!(!is_passed(&mut cluster, &restricted));
+    let mut wildcard = deployed(1, with_routes(&[IngressRoute { host: "*.test".to_owned(), ..passed.clone() }]));
+    assert!(is_passed(&mut wildcard, &terminated));
     issue(&mut cluster, "a.test");
     assert!(!is_passed(&mut cluster, &terminated));
 }

@@ -46,6 +46,7 @@ mod renames;
 mod restored_jobs;
 mod rollbacks;
 mod route_changes;
+mod route_kinds;
 mod route_secrets;
 mod schedules;
 mod services;

@@ -95,7 +95,7 @@ fn visit(cluster: &Cluster, (host, path): (&str, &str)) -> Visit {
 }
 
 /// All new tasks become ready, except those of one service.
-fn settle_with_broken(cluster: &mut Cluster, broken: &str) {
+pub fn settle_with_broken(cluster: &mut Cluster, broken: &str) {
     for _ in 0..10 {
         cluster.decide();
         cluster.must(Command::AcknowledgeNetworks { node: node(1), revision: cluster.state.revision });

@@ -188,9 +188,12 @@ fn with_silent_port(version: &str, routes: &[&str]) -> String {
 #[test]
 fn passthrough_beside_plain_http_is_switched_only_with_unchanged_tasks() {
     let cluster = cluster(1, 1, &[]);
-    let terminated = ["{host: shop.test, port: 8080, tls: internal}"];
-    let passed = ["{host: shop.test, port: 8443, tls: passthrough}", "{host: shop.test, port: 8080, tls: none}"];
-    for (old, new) in [(&terminated[..], &passed[..]), (&passed, &terminated)] {
+    let terminated = ["{host: a.shop.test, port: 8080, tls: internal}"];
+    let passed = ["{host: a.shop.test, port: 8443, tls: passthrough}", "{host: a.shop.test, port: 8080, tls: none}"];
+    let wildcard = ["{host: '*.shop.test', port: 8080, tls: internal}"];
+    for (old, new) in
+        [(&terminated[..], &passed[..]), (&wildcard, &passed), (&passed, &terminated), (&passed, &wildcard)]
+    {
         deploy_ok(&cluster, &with_silent_port("1", old));
         assert!(deploy(&cluster, &with_silent_port("2", new)).1.contains("cannot change between HTTP and TCP"));
     }

@@ -1,0 +1,165 @@
+//! Every change between HTTP, TCP and passthrough routes that moves a name to or from a wildcard.
+
+use std::collections::BTreeSet;
+
+use stack_model::StackSpec;
+use stack_model::ingress::{IngressRoute, RestoredRoutes, RouteProtocol, Tls, serving_route};
+use stack_model::release::RolloutAction;
+use stack_model::spec::RestartCondition;
+use stack_planner::ingress::document;
+use stack_testkit::cluster::Cluster;
+use stack_testkit::specs::{service, stack};
+
+use crate::releases::{control, deployed};
+use crate::route_changes::settle_with_broken;
+
+#[derive(Debug, Clone, Copy, PartialEq)]
+enum Kind {
+    Https,
+    /// With a protected `/api` on another port.
+    Paths,
+    Tcp,
+    Passthrough,
+    /// With a route for plain HTTP.
+    Proxy,
+}
+
+const KINDS: [Kind; 5] = [Kind::Https, Kind::Paths, Kind::Tcp, Kind::Passthrough, Kind::Proxy];
+
+/// A service, its version, and a host name with its kind of routes.
+type Site = (&'static str, u8, &'static str, Kind);
+
+fn routes(host: &str, kind: Kind) -> Vec<IngressRoute> {
+    let (https, mut tcp) = (IngressRoute::new(host, 80), IngressRoute::new(host, 80));
+    tcp.options.protocol = RouteProtocol::Tcp;
+    let passthrough = IngressRoute { tls: Tls::Passthrough, port: Some(443), ..tcp.clone() };
+    let allow = vec!["192.0.2.0/24".parse().unwrap()];
+    match kind {
+        Kind::Https => vec![https],
+        Kind::Paths => vec![https, IngressRoute { path: "/api".to_owned(), allow, ..IngressRoute::new(host, 81) }],
+        Kind::Tcp => vec![tcp],
+        Kind::Passthrough => vec![passthrough],
+        Kind::Proxy => vec![passthrough, IngressRoute { tls: Tls::None, ..https }],
+    }
+}
+
+fn spec(sites: &[Site]) -> StackSpec {
+    let mut spec = stack("app", []);
+    for (name, version, ..) in sites {
+        let own = sites.iter().filter(|site| site.0 == *name).flat_map(|site| routes(site.2, site.3)).collect();
+        let one = service(&format!("{name}:{version}")).start_first();
+        let one = one.with(|spec| (spec.ingress, spec.restart.condition) = (own, RestartCondition::None));
+        spec.services.extend(stack("app", [(*name, one)]).services);
+    }
+    spec
+}
+
+/// The tasks that an HTTPS request reaches, with the way in which they get it, and whether an access rule applies.
+fn visit(cluster: &Cluster, path: &str) -> BTreeSet<(String, bool)> {
+    let document = document(&cluster.state);
+    let host = &document.serving("x.test", path).unwrap().route.host;
+    let own = || document.routes.iter().filter(|served| served.route.host == *host);
+    let http = serving_route(own().map(|served| &served.route), host, path)
+        .filter(|_| own().all(|served| served.route.tls != Tls::None));
+    let served = own().find(|served| served.route.is_tcp()).or_else(|| own().find(|one| Some(&one.route) == http));
+    let Some(served) = served else { return BTreeSet::new() };
+    let tasks = cluster.state.tasks_of(&served.service);
+    let tasks = tasks.filter(|task| task.is_active() && task.status.ready && !served.excluded.contains(&task.id));
+    let way = (served.route.options.protocol, served.route.tls.is_terminated());
+    let texts =
+        tasks.map(|task| format!("{} {:?} {way:?}", task.spec.container.image.reference, served.port_of(task.id)));
+    texts.map(|text| (text, !served.route.allow.is_empty())).collect()
+}
+
+fn check(old: &[Site], new: &[Site]) -> Result<(), String> {
+    let (before, after) = (deployed(1, spec(old)), deployed(1, spec(new)));
+    let mut starting = before.clone();
+    starting.deploy(spec(new));
+    starting.decide();
+    let [mut failed, mut ready, mut finished] = [(); 3].map(|()| starting.clone());
+    ready.follow_assignments();
+    settle_with_broken(&mut failed, new[0].0);
+    let mut aborting = failed.clone();
+    let is_aborted = control(&mut aborting, RolloutAction::Abort).is_ok();
+    let mut aborted = aborting.clone();
+    [&mut aborted, &mut finished].into_iter().for_each(Cluster::settle_over_time);
+    if document(&finished.state).routes != document(&after.state).routes {
+        return Err("the release does not end at its routes".to_owned());
+    }
+    for path in ["/", "/api"] {
+        let ends = [&before, &after].map(|cluster| visit(cluster, path));
+        if is_aborted && visit(&aborted, path) != ends[0] {
+            return Err(format!("{path} does not return to {:?}", ends[0]));
+        }
+        for (moment, cluster) in
+            [("starting", &starting), ("ready", &ready), ("failed", &failed), ("aborting", &aborting)]
+        {
+            let seen = visit(cluster, path);
+            let is_right = |one: &(String, bool)| ends.iter().flatten().any(|end| end.0 == one.0 && one.1 >= end.1);
+            if seen.is_empty() || !seen.iter().all(is_right) {
+                return Err(format!("{moment}, {path} gives {seen:?} between {ends:?}"));
+            }
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn a_name_reaches_each_task_in_the_way_of_its_version() {
+    let mut failures = Vec::new();
+    for (wide, exact) in KINDS.into_iter().flat_map(|one| KINDS.map(|other| (one, other))) {
+        // The controller rejects that while tasks are replaced.
+        if exact == Kind::Proxy && matches!(wide, Kind::Https | Kind::Paths) {
+            continue;
+        }
+        let wildcard = |name, version| (name, version, "*.test", wide);
+        let name = |name, version| (name, version, "x.test", exact);
+        let changes: [(&[Site], &[Site]); 8] = [
+            (&[wildcard("a", 1)], &[name("a", 2)]),
+            (&[wildcard("a", 1)], &[name("b", 1)]),
+            (&[wildcard("a", 1)], &[name("a", 2), wildcard("a", 2)]),
+            (&[wildcard("a", 1)], &[name("b", 1), wildcard("a", 1)]),
+            (&[name("a", 1)], &[wildcard("a", 2)]),
+            (&[name("a", 1)], &[wildcard("b", 1)]),
+            (&[name("a", 1), wildcard("a", 1)], &[wildcard("a", 2)]),
+            (&[name("b", 1), wildcard("a", 1)], &[wildcard("a", 2)]),
+        ];
+        for (old, new) in changes {
+            failures.extend(check(old, new).err().map(|error| format!("{old:?} to {new:?}: {error}")));
+        }
+    }
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
+}
+
+/// A service with both routes of [`Kind::Proxy`], in either order.
+fn pair(version: u8, is_reversed: bool, edit: impl Fn(&mut Vec<IngressRoute>)) -> StackSpec {
+    let mut spec = spec(&[("a", version, "x.test", Kind::Proxy)]);
+    for service in spec.services.values_mut() {
+        edit(&mut service.ingress);
+        service.ingress.rotate_left(usize::from(is_reversed));
+    }
+    spec
+}
+
+#[test]
+fn a_plain_path_beside_passthrough_keeps_its_rule_for_old_tasks() {
+    let protected = IngressRoute { tls: Tls::None, ..routes("x.test", Kind::Paths).remove(1) };
+    for is_reversed in [false, true] {
+        let mut cluster = deployed(1, pair(1, is_reversed, |routes| routes.push(protected.clone())));
+        cluster.deploy(pair(2, is_reversed, |_| ()));
+        let route = document(&cluster.state).serving("x.test", "/api").unwrap().route.clone();
+        assert!(!route.is_tcp() && route.allow == protected.allow, "{route:?}");
+    }
+}
+
+#[test]
+fn a_restore_compares_both_routes_of_a_name() {
+    for (is_reversed, index) in [(false, 0), (false, 1), (true, 0), (true, 1)] {
+        let mut cluster = deployed(1, pair(1, is_reversed, |_| ()));
+        let mut backup = document(&cluster.state);
+        cluster.deploy(pair(1, is_reversed, |routes| routes[index].allow = vec!["192.0.2.0/24".parse().unwrap()]));
+        backup.restored = Some(RestoredRoutes { since: u64::MAX, ..RestoredRoutes::default() });
+        backup.keep_protection(&document(&cluster.state));
+        assert_eq!(backup.restored.unwrap().closed.len(), 1, "{is_reversed} {index}");
+    }
+}
