@@ -54,10 +54,10 @@ fn message(fault: PortFault, port: u16, has_timed_out: bool) -> String {
             "it does not speak the protocol of its route on port {port}: correct `protocol`, `tls`, `backend_ca` or `backend_name`"
         ),
         PortFault::Refused if has_timed_out => format!(
-            "it has refused port {port} of its route for {LISTEN_TIMEOUT}: correct `port`, listen on 0.0.0.0, or cover a slow \
-             start with a health check"
+            "it has refused port {port} for {LISTEN_TIMEOUT}: correct its route or `ports`, listen on 0.0.0.0, or cover a \
+             slow start with a health check"
         ),
-        PortFault::Refused => format!("it does not accept connections on port {port} of its route yet"),
+        PortFault::Refused => format!("it does not accept connections on port {port} yet"),
     }
 }
 

@@ -1,9 +1,11 @@
 //! Pure. While another task serves a route, a new task is ready only once it accepts connections on the route's port.
+//! The same holds for a published port that gets another target.
 
 use std::collections::BTreeSet;
 
 use stack_model::ingress::{AwaitedPort, IngressRoute};
 use stack_model::node::PROTOCOL_0_4;
+use stack_model::spec::Protocol;
 use stack_model::{NodeId, Task};
 
 use super::policy;
@@ -18,14 +20,15 @@ pub(crate) fn awaited_ports(
     stopped: Option<&Task>,
 ) -> BTreeSet<AwaitedPort> {
     let is_newest = state.services.get(key).is_some_and(|newest| newest.version == service.version);
-    let Some(routed) = state.ingress.services.get(key).filter(|_| is_newest && state.supports(node, PROTOCOL_0_4))
-    else {
+    if !is_newest || !state.supports(node, PROTOCOL_0_4) {
         return BTreeSet::new();
-    };
+    }
     let serves = |task: &&Task| task.is_active() && task.status.ready && state.is_up(task.node);
     let batch = usize::try_from(policy(service).parallelism).ok().filter(|batch| *batch > 0).unwrap_or(usize::MAX);
     let stops_first = stopped.is_some_and(|task| serves(&task));
     let is_served = state.tasks_of(key).filter(serves).nth(if stops_first { batch } else { 0 }).is_some();
+    let targets = new_targets(service).filter(|_| is_served).map(|port| AwaitedPort { port, protocol: None });
+    let Some(routed) = state.ingress.services.get(key) else { return targets.collect() };
     let routes = routed.routes.iter().filter(|route| {
         let giver = routed.predecessor(route).map(|old| &old.service).filter(|giver| *giver != key);
         (is_served || giver.is_some_and(|giver| state.tasks_of(giver).any(|task| serves(&task))))
@@ -36,7 +39,17 @@ pub(crate) fn awaited_ports(
     let ports: BTreeSet<_> = routes.map(|route| route.port).collect();
     // A retained route has another host name, and `awaits_former_port` knows only the declared ones.
     let declared = service.spec.ingress.iter().filter(|route| ports.contains(&route.port));
-    declared.filter_map(|route| Some(AwaitedPort { port: route.port?, protocol: protocol(route) })).collect()
+    declared
+        .filter_map(|route| Some(AwaitedPort { port: route.port?, protocol: protocol(route) }))
+        .chain(targets)
+        .collect()
+}
+
+fn new_targets(service: &Service) -> impl Iterator<Item = u16> {
+    let old = || service.rollout.stable().into_iter().flat_map(|stable| &stable.spec.ports);
+    let tcp = service.spec.ports.iter().filter(|new| new.protocol == Protocol::Tcp && new.published.is_some());
+    let kept = tcp.filter(move |new| old().any(|old| (old.published, old.protocol) == (new.published, new.protocol)));
+    kept.map(|new| new.target).filter(move |target| old().all(|old| old.target != *target))
 }
 
 /// Correcting a route does not change the task's spec.
@@ -45,6 +58,7 @@ pub(crate) fn awaits_former_port(state: &State, service: &Service, task: &Task) 
     let is_former = |awaited: &AwaitedPort| {
         let mut routes = service.spec.ingress.iter().filter(|route| route.port == Some(awaited.port));
         !routes.any(|route| awaited.protocol.is_none() || awaited.protocol == protocol(route))
+            && (awaited.protocol.is_some() || new_targets(service).all(|target| target != awaited.port))
     };
     !task.status.ready && task.was_ready_for.is_none() && task.awaited_ports.iter().any(is_former)
 }

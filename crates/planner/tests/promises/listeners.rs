@@ -136,3 +136,21 @@ fn a_protected_name_that_falls_to_a_wildcard_does_not_keep_replacing_the_new_tas
     cluster.settle_over_time();
     assert!(cluster.all_run("app/web", "2"));
 }
+
+#[test]
+fn the_new_target_of_a_published_port_is_awaited() {
+    let web = |target| service("web").start_first().publish(target, Some(8080));
+    for (new, awaited) in [(web(99), &[99][..]), (web(80).publish(99, Some(8099)), &[])] {
+        let mut cluster = deployed(2, stack("app", [("web", web(80))]));
+        cluster.deploy(stack("app", [("web", new)]));
+        cluster.decide();
+        let task = cluster.active("app/web").into_iter().max_by_key(|task| task.revision).unwrap();
+        assert_eq!(ports(&task), awaited);
+        cluster.say(task.id, |status| (status.phase, status.listen_timed_out) = (Phase::Running, !awaited.is_empty()));
+        cluster.decide();
+        assert_eq!(
+            (cluster.ready("app/web"), cluster.service("app/web").rollout.has_failed()),
+            (1, !awaited.is_empty())
+        );
+    }
+}
