@@ -25,12 +25,22 @@ impl Admission<'_> {
         }
         // The backends of an update appear before its table.
         drop(self.shared.updating.lock());
+        self.current()
+            .is_some_and(|route| route.upstream.members().iter().any(|member| member.address == backend.address))
+    }
+
+    /// Whether it is useless to wait for a backend.
+    pub fn is_revoked(&self) -> bool {
+        self.shared.table.load().epoch != self.epoch && self.current().is_none()
+    }
+
+    /// The route that the request would take now, if that would admit it as it is.
+    fn current(&self) -> Option<Arc<Route>> {
         let framing = |route: &Route| (route.config.options.passthrough, route.config.options.proxy_protocol);
-        (self.lookup)(&self.shared.table.load()).is_some_and(|current| {
-            options::admit(&current, self.origin).is_ok()
+        (self.lookup)(&self.shared.table.load()).filter(|current| {
+            options::admit(current, self.origin).is_ok()
                 && (self.route.options.needs_login() || !current.options.needs_login())
-                && framing(&current) == framing(self.route)
-                && current.upstream.members().iter().any(|member| member.address == backend.address)
+                && framing(current) == framing(self.route)
         })
     }
 }

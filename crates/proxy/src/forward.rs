@@ -85,7 +85,7 @@ impl Forward<'_, '_> {
         loop {
             let upstream = successor.as_deref().unwrap_or(self.upstream);
             let Some(mut lease) = upstream.lease(self.worker, self.affinity, &tried, at) else {
-                self.hold(upstream, started).await.ok_or(if tried.is_empty() { NO_BACKEND } else { refusal })?;
+                self.hold(upstream, started, if tried.is_empty() { NO_BACKEND } else { refusal }).await?;
                 (tried, at, successor) = (Vec::new(), now(), (self.successor)());
                 continue;
             };
@@ -134,7 +134,7 @@ impl Forward<'_, '_> {
             let successor = (self.successor)();
             let upstream = successor.as_deref().unwrap_or(self.upstream);
             let Some(lease) = upstream.lease(self.worker, self.affinity, &tried, now()) else {
-                self.hold(upstream, started).await.ok_or(if tried.is_empty() { NO_BACKEND } else { REFUSED })?;
+                self.hold(upstream, started, if tried.is_empty() { NO_BACKEND } else { REFUSED }).await?;
                 tried.clear();
                 continue;
             };
@@ -153,17 +153,20 @@ impl Forward<'_, '_> {
         self.admission.as_ref().is_none_or(|admission| admission.covers(backend)).then_some(()).ok_or(REROUTED)
     }
 
-    /// Waits a moment for a backend. `None` once the upstream has been unavailable for too long, so that a broken service fails fast.
-    async fn hold(&self, upstream: &Upstream, started: u64) -> Option<()> {
+    /// Waits a moment for a backend. Fails once the upstream has been unavailable for too long, so that a broken service fails fast.
+    async fn hold(&self, upstream: &Upstream, started: u64, reason: Rejection) -> Result<(), Rejection> {
+        if self.admission.as_ref().is_some_and(Admission::is_revoked) {
+            return Err(REROUTED);
+        }
         let now = now();
         let since = upstream.unavailable_since.compare_exchange(0, now, Relaxed, Relaxed).err().unwrap_or(now);
         let is_full = upstream.held.fetch_add(1, Relaxed) >= MAX_HELD;
         let _held = Held(&upstream.held);
         if is_full || now >= since.min(started) + milliseconds(self.hold) {
-            return None;
+            return Err(reason);
         }
         tokio::time::sleep(HOLD_INTERVAL).await;
-        Some(())
+        Ok(())
     }
 
     async fn attempt(

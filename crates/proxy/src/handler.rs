@@ -224,9 +224,10 @@ async fn forward(
             Ok((backend_request(Parts::clone(&head), body, route, protocol.clone())?, &route.options.transport))
         }
     });
-    let path = request.uri.path_and_query().cloned();
+    let (path, is_tls) = (request.uri.path_and_query().cloned(), exchange.client.is_tls);
     let lookup = |table: &Table| {
-        table.host(&headers::host_name(&target.authority).ok()?)?.route(path.as_ref()?.path()).ok()?.cloned()
+        let host = table.host(&headers::host_name(&target.authority).ok()?);
+        host.filter(|host| !is_tls || host.tcp.is_none())?.route(path.as_ref()?.path()).ok()?.cloned()
     };
     let forward = Forward {
         admission: Some(Admission { shared, epoch: target.epoch, route, origin: target.origin, lookup: &lookup }),

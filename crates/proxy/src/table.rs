@@ -9,7 +9,7 @@ use stack_proxy::protocol::{self, ANY_HOST, Routes, Timeouts};
 
 use crate::metrics::RouteMetrics;
 use crate::options::Options;
-use crate::tls::Certificate;
+use crate::tls::{self, Certificate};
 use crate::upstream::{Upstream, Upstreams};
 
 #[derive(Default)]
@@ -34,6 +34,8 @@ pub struct Host {
     pub certificate: Option<Certificate>,
     pub maintenance: Option<Bytes>,
     pub tcp: Option<Arc<Route>>,
+    /// Its TLS connections still go to the TCP route of `*`, because it has no certificate yet.
+    pub is_pending: bool,
     root: Option<Arc<Route>>,
     /// The other routes, by path.
     prefixes: HashMap<Vec<u8>, Arc<Route>>,
@@ -78,6 +80,10 @@ impl Route {
 
     pub const fn is_tcp(&self) -> bool {
         self.path.is_empty()
+    }
+
+    const fn is_restricted(&self) -> bool {
+        self.options.needs_login() || !self.config.allow.is_empty() || self.config.options.is_closed
     }
 
     /// The route that has replaced this one, if only its services differ. Held requests continue there.
@@ -144,6 +150,13 @@ impl Table {
             }
             let old = old.and_then(|old| old.tcp.as_ref());
             host.tcp = config.tcp.map(|config| Route::new((&name, String::new()), config, old, upstreams));
+            // Access rules may be delayed, but never bypassed once they have applied.
+            let is_open = |route: &Arc<Route>| !route.is_restricted();
+            let was_passed = || {
+                tls::tcp_route(previous, &name)
+                    .is_some_and(|route| route.host == ANY_HOST && !route.config.options.is_closed)
+            };
+            host.is_pending = host.https && host.certificate.is_none() && (host.routes().all(is_open) || was_passed());
             hosts.insert(key.to_owned(), host);
         }
         table

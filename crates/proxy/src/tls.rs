@@ -98,8 +98,7 @@ pub async fn accept(mut stream: TcpStream, shared: &Shared, http: &Arc<ServerCon
 /// A name that moves here from another proxy stays there until it has a certificate.
 pub fn tcp_route<'a>(table: &'a Table, name: &str) -> Option<&'a Arc<Route>> {
     let host = table.host(name)?;
-    let is_pending = host.https && host.certificate.is_none();
-    host.tcp.as_ref().or_else(|| table.host(ANY_HOST).filter(|_| is_pending)?.tcp.as_ref())
+    host.tcp.as_ref().or_else(|| table.host(ANY_HOST).filter(|_| host.is_pending)?.tcp.as_ref())
 }
 
 /// rustls limits the size of the message.

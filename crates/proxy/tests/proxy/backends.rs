@@ -71,7 +71,8 @@ async fn requests_are_held_for_a_bounded_time_while_no_task_is_ready() {
 
 #[tokio::test]
 async fn a_held_request_reaches_no_task_that_came_with_other_rules() {
-    let changes: [fn(&mut Proxy); 4] = [
+    let changes: [fn(&mut Proxy); 5] = [
+        |proxy| (proxy.routes.hosts, proxy.backends) = Default::default(),
         |proxy| proxy.route("/").allow = vec!["192.0.2.0/24".parse().unwrap()],
         |proxy| proxy.route("/admin").users = Some(Default::default()),
         |proxy| "other".clone_into(&mut proxy.route("/admin").upstream),
@@ -86,8 +87,8 @@ async fn a_held_request_reaches_no_task_that_came_with_other_rules() {
         // The task ends with the request, which has thus been admitted.
         let connection = listener.accept().await.unwrap();
         drop((listener, connection));
-        change(&mut proxy);
         proxy.set_backends(&[echo("private").await.0]);
+        change(&mut proxy);
         proxy.update().await;
         let response = held.await.unwrap();
         assert!(response.contains("the route has changed"), "{response}");

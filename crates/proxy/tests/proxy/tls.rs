@@ -113,9 +113,17 @@ async fn a_name_stays_with_the_old_proxy_until_it_has_a_route_and_a_certificate(
         .remove("tls.test")
         .unwrap();
     let pending = Host { certificate: None, ..moved.clone() };
-    for (host, ca, expected) in
-        [(None, roots(&old), "old"), (Some(pending), roots(&old), "old"), (Some(moved), roots(&proxy), "new")]
-    {
+    let mut protected = pending.clone();
+    protected.routes.get_mut("/").unwrap().users = Some([].into());
+    for (host, ca, expected) in [
+        (None, roots(&old), "old"),
+        (Some(pending), roots(&old), "old"),
+        (Some(protected.clone()), roots(&old), "old"),
+        (Some(moved.clone()), roots(&proxy), "new"),
+        // A restore has lost the certificate.
+        (Some(protected), roots(&old), "curl: "),
+        (Some(moved), roots(&proxy), "new"),
+    ] {
         proxy.routes.hosts.extend(host.map(|host| ("tls.test".to_owned(), host)));
         proxy.update().await;
         assert!(proxy.curl(&["--cacert", &ca, "https://tls.test/"]).await.starts_with(expected));
