@@ -183,7 +183,8 @@ impl Ingress {
     fn upstream(&self, key: &ServiceKey, route: &IngressRoute) -> Option<(u16, Option<&PreviousPort>)> {
         self.same_address(key, route).find_map(|(owner, routed, former)| {
             if owner == key {
-                return former.port.map(|port| (port, routed.previous_ports.get(&port)));
+                let port = former.port.filter(|_| handover::kind(former) == handover::kind(route));
+                return port.map(|port| (port, routed.previous_ports.get(&port)));
             }
             routed.predecessor(former).filter(|old| old.service == *key).map(|old| (old.port, old.previous.as_ref()))
         })

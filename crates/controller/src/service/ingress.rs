@@ -58,17 +58,17 @@ pub(super) fn route_views(state: &State, stack: Option<&str>, proxies: &[ProxyVi
         let accepts = proxies.iter().filter_map(|proxy| proxy.status.accepts.get(&upstream)).max();
         // Until the leader has seen a repair too, the next release would record this one as broken, and rollbacks would skip it.
         let was_refused = state.alerts.refusing_upstreams.contains_key(&upstream);
+        // The client may have no right to see the service of another stack.
+        let former = routed.predecessor(route).filter(|old| old.service.stack == key.stack);
         RouteView {
             refused: accepts.is_some_and(|accepts| !accepts || was_refused),
             url: route.url(),
             service: key.clone(),
             route: route.clone(),
-            served_by: routed.predecessor(route).map(|old| old.route.upstream(&old.service)),
-            backends: if route.port.is_some() {
-                backends(routed.predecessor(route).map_or(key, |old| &old.service))
-            } else {
-                Vec::new()
-            },
+            served_by: former
+                .map(|old| old.route.upstream(&old.service))
+                .or_else(|| Some(routed.predecessor(route)?.route.url())),
+            backends: if route.port.is_some() { backends(former.map_or(key, |old| &old.service)) } else { Vec::new() },
             certificate,
             maintenance: state.ingress.maintenance.contains_key(&route.host),
         }

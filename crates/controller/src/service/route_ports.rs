@@ -67,7 +67,13 @@ fn new_targets<'a>(state: &'a State, command: &'a Command) -> Vec<Target<'a>> {
                 && old.port.is_some()
                 && !state.alerts.refusing_upstreams.contains_key(&old.upstream(key))
         };
-        present.iter().any(is_affected).then_some(())?;
+        // Such as the proxy that a site is leaving.
+        let has_foreign_wildcard = || {
+            let all = state.ingress.routes().map(|(.., old)| old);
+            let old = serving_route(all, &route.host, &route.path).filter(|old| old.port.is_some());
+            old.is_some_and(|old| present.iter().all(|own| own.2.host != old.host))
+        };
+        (present.iter().any(is_affected) || (wider.is_none() && has_foreign_wildcard())).then_some(())?;
         let version = &after.as_ref()?.services.get(&service)?.task_spec;
         let ca = protocol.as_ref().and_then(|protocol| after.as_ref()?.contents.get(protocol.ca.as_ref()?));
         let stays = |task: &&Task| task.is_active() && task.status.ready && is_same_spec(&task.spec, version);

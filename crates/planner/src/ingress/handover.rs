@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
-use stack_model::ingress::{ANY_HOST, IngressRoute, PreviousPort, Tls, serving_route};
+use stack_model::ingress::{ANY_HOST, IngressRoute, PreviousPort, Tls, serving_route, wildcard_of};
 use stack_model::node::PROTOCOL_0_4;
 use stack_model::spec::FailureAction;
 use stack_model::{ServiceKey, ServiceSpec, StackSpec, Task, TaskId};
@@ -63,6 +63,20 @@ pub(super) fn kind(route: &IngressRoute) -> [bool; 3] {
 }
 
 impl Predecessor {
+    fn of((owner, routed, route): OwnedRoute<'_>, from: Option<u64>) -> Option<Self> {
+        Some(Self {
+            service: owner.clone(),
+            port: route.port?,
+            route: routed.for_tasks(route),
+            previous: routed.previous_ports.get(&route.port?).cloned(),
+            earlier: routed.earlier.clone(),
+            from,
+            until: None,
+            restarts: BTreeSet::new(),
+            networks: BTreeSet::new(),
+        })
+    }
+
     fn had_route(&self, version: u64, since: u64) -> bool {
         (self.from.unwrap_or(0)..self.until.unwrap_or(since)).contains(&version) || self.restarts.contains(&version)
     }
@@ -149,7 +163,8 @@ fn handover(
     // The service of a backup may have lost the route long ago, and has had no request since the restore.
     let reopens = before.is_closed(&key.stack, route) && !state.ingress.is_closed(&key.stack, route);
     let kept = predecessor.filter(|_| !reopens).and_then(|mut predecessor| {
-        let old = state.services.get(&predecessor.service)?;
+        let is_own = predecessor.service.stack == key.stack;
+        let old = state.services.get(&predecessor.service).filter(|old| is_own || !old.removing)?;
         let (had_route, later) = predecessor.follow(state, old, since);
         // A removed path may have become another one of its service.
         let is_ready = is_ready
@@ -262,6 +277,15 @@ pub(super) fn replaced<'a>(before: &'a Ingress, key: &ServiceKey, route: &Ingres
     })
 }
 
+/// The proxy of another stack that a name was passed through to. No option of the new route changes what that gets.
+fn old_proxy(before: &Ingress, key: &ServiceKey, route: &IngressRoute) -> Option<Predecessor> {
+    let names = [&route.host, &wildcard_of(&route.host)];
+    let is_unrouted = || before.routes().all(|(.., old)| !names.contains(&&old.host));
+    let found = before.routes().find(|(.., old)| old.host == ANY_HOST && old.tls == Tls::Passthrough)?;
+    let is_taken = found.0.stack != key.stack && route.tls != Tls::None && route.port.is_some() && is_unrouted();
+    Predecessor::of(found, None).filter(|_| is_taken)
+}
+
 /// The revision at which a route came from another service, and that service if it may still get the requests.
 fn origin(
     before: &Ingress,
@@ -290,7 +314,8 @@ fn origin(
         let on_port: Vec<_> = spoken.filter(|old| old.port == route.port).map(kind).collect();
         let is_other_kind = !on_port.is_empty() && !on_port.contains(&kind(route));
         let is_bypass = protection::is_bypassed(routed, state.services.get(key)?, route);
-        return (is_other_kind || is_bypass).then_some((state.revision, None));
+        let proxy = old_proxy(before, key, route);
+        return (is_other_kind || is_bypass || proxy.is_some()).then_some((state.revision, proxy));
     };
     let has_unfit = |last: &Handover| {
         let stable = state.services.get(owner).and_then(|service| service.rollout.stable());
@@ -305,18 +330,8 @@ fn origin(
         }
         None if has_stayed && (route.port.is_some() || former.port.is_none()) => return None,
         last => {
-            let predecessor = |port| Predecessor {
-                service: owner.clone(),
-                port,
-                route: routed.for_tasks(former),
-                previous: routed.previous_ports.get(&port).cloned(),
-                earlier: routed.earlier.clone(),
-                from: last.filter(|last| has_unfit(last)).map(|last| last.since),
-                until: None,
-                restarts: BTreeSet::new(),
-                networks: BTreeSet::new(),
-            };
-            (state.revision, former.port.map(predecessor))
+            let from = last.filter(|last| has_unfit(last)).map(|last| last.since);
+            (state.revision, Predecessor::of((owner, routed, former), from))
         }
     };
     let service = state.services.get(key)?;

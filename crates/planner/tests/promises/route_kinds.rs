@@ -163,3 +163,30 @@ fn a_restore_compares_both_routes_of_a_name() {
         assert_eq!(backup.restored.unwrap().closed.len(), 1, "{is_reversed} {index}");
     }
 }
+
+#[test]
+fn a_site_stays_with_the_proxy_of_another_stack_until_it_can_be_served() {
+    let mut proxy = spec(&[("proxy", 1, "*", Kind::Proxy)]);
+    proxy.name = "old".parse().unwrap();
+    for kind in KINDS {
+        let mut cluster = deployed(1, proxy.clone());
+        let reached = |cluster: &Cluster| Vec::from_iter(visit(cluster, "/").into_iter().map(|one| one.0));
+        let before = reached(&cluster);
+        cluster.deploy(spec(&[("a", 1, "x.test", kind)]));
+        assert_eq!(reached(&cluster), before, "{kind:?}");
+        settle_with_broken(&mut cluster, "a");
+        assert_eq!(reached(&cluster), before, "{kind:?}");
+        let good = spec(&[("a", 2, "x.test", kind)]);
+        cluster.deploy(good.clone());
+        cluster.settle_over_time();
+        assert_eq!(reached(&cluster), reached(&deployed(1, good)), "{kind:?}");
+    }
+}
+
+#[test]
+fn a_wildcard_does_not_lead_to_the_port_of_another_kind_of_route() {
+    let mut cluster = deployed(1, spec(&[("a", 1, "x.test", Kind::Tcp)]));
+    let task = cluster.active("app/a")[0].id;
+    cluster.deploy(spec(&[("a", 2, "*.test", Kind::Passthrough)]));
+    assert_eq!(document(&cluster.state).serving("y.test", "/").unwrap().port_of(task), Some(443));
+}

@@ -234,3 +234,15 @@ fn a_wildcard_replaces_a_certificate_that_expires() {
     });
     cluster.down();
 }
+
+#[test]
+fn a_site_does_not_leave_the_wildcard_of_another_stack_for_a_dead_port() {
+    let cluster = cluster(1, 1, &[]);
+    let old = shop("old", "{}", &["{host: '*', port: 8080, tls: none}"], "");
+    deploy_ok(&cluster, &old.replace("name: shop", "name: old"));
+    deploy_ok(&cluster, &shop("1", "{}", &["{host: other.test, port: 8080, tls: none}"], ""));
+    let (code, output) = deploy(&cluster, &shop("1", "{}", &["{host: shop.test, port: 99, tls: none}"], ""));
+    assert!(code == 1 && output.contains("this would break http://shop.test/"), "{output}");
+    assert_eq!(curl(&cluster, "node1", &["http://shop.test/"]), "old");
+    cluster.down();
+}
