@@ -125,3 +125,10 @@ export async function inspect(page: Page, name: string): Promise<void> {
     `${name} has elements from a user's text`,
   );
 }
+
+/** A page without the cookies and the storage of this one. */
+export async function otherBrowser(page: Page): Promise<Page> {
+  const other = (await page.context().browser()?.newPage()) ?? assert.fail();
+  other.setDefaultTimeout(TIMEOUT);
+  return other;
+}

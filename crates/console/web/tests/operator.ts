@@ -8,6 +8,7 @@ import {
   follow,
   inBrowser,
   inspect,
+  otherBrowser,
   see,
   shell,
   stack,
@@ -95,9 +96,9 @@ await inBrowser(async (page) => {
   await dev("restart", "node2");
   await page.getByText("No quorum:").waitFor({ state: "hidden" });
 
-  const stranger = await page.context().browser()?.newPage();
-  await stranger?.goto(url);
-  await see(stranger ?? assert.fail(), "this link was used already");
+  const stranger = await otherBrowser(page);
+  await stranger.goto(url);
+  await see(stranger, "this link was used already");
   stopConsoles();
   await see(page, "Disconnected:");
 });
