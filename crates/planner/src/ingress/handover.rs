@@ -111,7 +111,9 @@ impl Predecessor {
         served.redirect = None;
         served.options.rewrites.clone_from(&old.options.rewrites);
         served.options.request_headers.clone_from(&old.options.request_headers);
-        served.allow.clone_from(if new.allows_more_than(old) { &old.allow } else { &new.allow });
+        // The rule of one path must not close the connections of a whole site.
+        let is_one_of_many = old.is_tcp() && !new.is_tcp() && old.host != new.host;
+        served.allow.clone_from(if is_one_of_many || new.allows_more_than(old) { &old.allow } else { &new.allow });
         served.basic_auth = old.basic_auth.clone().or(served.basic_auth);
         served.options.forward_auth = served.options.forward_auth.take().or_else(|| old.options.forward_auth.clone());
         protection::keep_identity_headers(&mut served, old);
@@ -278,12 +280,16 @@ pub(super) fn replaced<'a>(before: &'a Ingress, key: &ServiceKey, route: &Ingres
 }
 
 /// The proxy of another stack that a name was passed through to. No option of the new route changes what that gets.
-fn old_proxy(before: &Ingress, key: &ServiceKey, route: &IngressRoute) -> Option<Predecessor> {
+/// A service that had routes serves a new name itself, and no proxy can answer for a login.
+fn old_proxy(before: &Ingress, state: &State, key: &ServiceKey, route: &IngressRoute) -> Option<Predecessor> {
     let names = [&route.host, &wildcard_of(&route.host)];
     let is_unrouted = || before.routes().all(|(.., old)| !names.contains(&&old.host));
     let found = before.routes().find(|(.., old)| old.host == ANY_HOST && old.tls == Tls::Passthrough)?;
     let is_taken = found.0.stack != key.stack && route.tls != Tls::None && route.port.is_some() && is_unrouted();
-    Predecessor::of(found, None).filter(|_| is_taken)
+    let routes = state.services_of(&key.stack).flat_map(|(_, service)| &service.spec.ingress);
+    let mut logins = routes.filter_map(|route| route.options.forward_auth.as_ref()?.key(&key.stack));
+    let is_new = !before.services.contains_key(key) && logins.all(|login| login != *key);
+    Predecessor::of(found, None).filter(|_| is_taken && is_new)
 }
 
 /// The revision at which a route came from another service, and that service if it may still get the requests.
@@ -314,7 +320,7 @@ fn origin(
         let on_port: Vec<_> = spoken.filter(|old| old.port == route.port).map(kind).collect();
         let is_other_kind = !on_port.is_empty() && !on_port.contains(&kind(route));
         let is_bypass = protection::is_bypassed(routed, state.services.get(key)?, route);
-        let proxy = old_proxy(before, key, route);
+        let proxy = old_proxy(before, state, key, route);
         return (is_other_kind || is_bypass || proxy.is_some()).then_some((state.revision, proxy));
     };
     let has_unfit = |last: &Handover| {

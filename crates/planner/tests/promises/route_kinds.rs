@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use stack_model::StackSpec;
-use stack_model::ingress::{IngressRoute, RestoredRoutes, RouteProtocol, Tls, serving_route};
+use stack_model::ingress::{ForwardAuth, IngressRoute, RestoredRoutes, RouteProtocol, Tls, serving_route};
 use stack_model::release::RolloutAction;
 use stack_model::spec::RestartCondition;
 use stack_planner::ingress::document;
@@ -164,16 +164,33 @@ fn a_restore_compares_both_routes_of_a_name() {
     }
 }
 
+fn with_old_proxy() -> Cluster {
+    deployed(1, StackSpec { name: "old".parse().unwrap(), ..spec(&[("proxy", 1, "*", Kind::Proxy)]) })
+}
+
+#[test]
+fn the_old_proxy_gets_neither_a_login_nor_the_new_name_of_a_site_that_has_moved() {
+    let server = |cluster: &Cluster, host| document(&cluster.state).serving(host, "/").unwrap().service.to_string();
+    let mut cluster = with_old_proxy();
+    let mut sites = spec(&[("a", 1, "x.test", Kind::Https), ("login", 1, "login.test", Kind::Https)]);
+    let auth = ForwardAuth { service: "login".to_owned(), ..ForwardAuth::default() };
+    sites.services.values_mut().next().unwrap().ingress[0].options.forward_auth = Some(auth);
+    cluster.deploy(sites);
+    assert_eq!(["x.test", "login.test"].map(|host| server(&cluster, host)), ["old/proxy", "app/login"]);
+    cluster.settle_over_time();
+    cluster.deploy(spec(&[("a", 2, "y.test", Kind::Https)]));
+    assert_eq!(server(&cluster, "y.test"), "app/a");
+}
+
 #[test]
 fn a_site_stays_with_the_proxy_of_another_stack_until_it_can_be_served() {
-    let mut proxy = spec(&[("proxy", 1, "*", Kind::Proxy)]);
-    proxy.name = "old".parse().unwrap();
     for kind in KINDS {
-        let mut cluster = deployed(1, proxy.clone());
+        let mut cluster = with_old_proxy();
         let reached = |cluster: &Cluster| Vec::from_iter(visit(cluster, "/").into_iter().map(|one| one.0));
         let before = reached(&cluster);
         cluster.deploy(spec(&[("a", 1, "x.test", kind)]));
         assert_eq!(reached(&cluster), before, "{kind:?}");
+        assert!(document(&cluster.state).routes.iter().all(|served| served.route.allow.is_empty()), "{kind:?}");
         settle_with_broken(&mut cluster, "a");
         assert_eq!(reached(&cluster), before, "{kind:?}");
         let good = spec(&[("a", 2, "x.test", kind)]);
