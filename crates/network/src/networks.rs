@@ -254,7 +254,11 @@ impl Networks {
             record.sysctls.push(network.sysctls.clone());
         }
         let desired = state.resolve_ports(&record, &request.ports)?;
-        ports::check(&desired, state.containers.values().map(|entry| &entry.record))?;
+        ports::check(
+            &desired,
+            record.attachment.endpoints.is_empty(),
+            state.containers.values().map(|entry| &entry.record),
+        )?;
         let held = state.hold_ports(desired).and_then(|ports| {
             record.attachment.ports = ports;
             self.records.put_container(&record).map_err(|source| AttachError::Record { id: id.to_owned(), source })

@@ -193,8 +193,12 @@ fn resolve_one(binding: &PortBinding, families: Families) -> Result<PortRequest,
 
 /// Rejects the first binding that conflicts with another container's, naming the owner. Bindings without a fixed host
 /// port are skipped, since they get a free one.
+///
+/// A container without local endpoints `only_reserves` its ports, and an overlay network forwards them. Two of those can have
+/// a port if one shares it, as while a service changes between `mode: host` and the routing mesh.
 pub fn check<'a>(
     desired: &[PortRequest],
+    only_reserves: bool,
     others: impl Iterator<Item = &'a ContainerRecord> + Clone,
 ) -> Result<(), PortError> {
     let mut seen: Vec<HostPort> = Vec::new();
@@ -206,7 +210,7 @@ pub fn check<'a>(
                 return Err(PortError::Twice { port: first, protocol: binding.protocol });
             }
             seen.push(port);
-            if let Some(owner) = owner(binding, port, others.clone()) {
+            if let Some(owner) = owner(binding, port, only_reserves, others.clone()) {
                 let (address, protocol) = (port.address, binding.protocol);
                 return Err(PortError::Taken { port: first, protocol, address, owner: owner.id.clone() });
             }
@@ -219,12 +223,18 @@ pub fn check<'a>(
 fn owner<'a>(
     binding: &PortBinding,
     port: HostPort,
+    only_reserves: bool,
     mut others: impl Iterator<Item = &'a ContainerRecord>,
 ) -> Option<&'a ContainerRecord> {
     others.find(|other| {
         other.attachment.ports.iter().any(|theirs| {
             host_port(theirs).is_some_and(|their_port| {
-                let together = theirs.shared && binding.shared && their_port == port;
+                let is_shared = if only_reserves && other.attachment.endpoints.is_empty() {
+                    theirs.shared || binding.shared
+                } else {
+                    theirs.shared && binding.shared
+                };
+                let together = is_shared && their_port == port;
                 meet(their_port, port) && !together
             })
         })
@@ -241,8 +251,10 @@ pub fn range_taken<'a>(
     const NAMED: usize = 3;
     let binding = desired.bindings.first().cloned().unwrap_or_default();
     let has = |number: u16| {
-        let mut owners =
-            desired.bindings.iter().filter_map(|binding| owner(binding, held_at(binding, number), others.clone()));
+        let mut owners = desired
+            .bindings
+            .iter()
+            .filter_map(|binding| owner(binding, held_at(binding, number), false, others.clone()));
         match owners.next() {
             Some(owner) => format!("{number} by container {}", owner.id),
             None => format!("{number} by another process on this host, or by this container"),
@@ -314,7 +326,7 @@ mod tests {
         desired: &[PortBinding],
         others: impl Iterator<Item = &'a ContainerRecord> + Clone,
     ) -> Result<(), PortError> {
-        check(&resolve(desired, BOTH)?, others)
+        check(&resolve(desired, BOTH)?, false, others)
     }
 
     #[test]
@@ -343,6 +355,15 @@ mod tests {
         let routed = [container("routed", vec![binding(None, 0, false)])];
         try_beside(&[binding(None, 8080, false)], routed.iter()).unwrap();
         assert_eq!(held(routed.iter()), BTreeSet::new());
+    }
+
+    #[test]
+    fn two_reservations_conflict_only_if_both_are_exclusive() {
+        for (theirs, own) in [(false, false), (false, true), (true, false)] {
+            let others = [container("one", vec![binding(None, 8080, theirs)])];
+            let desired = resolve(&[binding(None, 8080, own)], IPV4).unwrap();
+            assert_eq!(check(&desired, true, others.iter()).is_ok(), theirs || own);
+        }
     }
 
     #[test]
@@ -401,7 +422,7 @@ mod tests {
         let others = [container("one", vec![binding(None, 8000, false)])];
         let range = PortBinding { host_port_last: Some(8005), ..binding(None, 8000, false) };
         let desired = resolve(&[range], IPV4).unwrap();
-        check(&desired, others.iter()).unwrap();
+        check(&desired, false, others.iter()).unwrap();
         let rejection = range_taken(&desired[0], (8000, 8005), others.iter()).to_string();
         let process = "by another process on this host, or by this container";
         assert_eq!(

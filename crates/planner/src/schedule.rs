@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 
 use stack_model::capacity::GenericResource;
-use stack_model::node::PROTOCOL_0_3;
+use stack_model::node::{PROTOCOL_0_3, PROTOCOL_0_4};
 use stack_model::spec::{Constraint, ServiceSpec};
 use stack_model::{Availability, Node, Readiness, ServiceKey, ServiceName, Slot, Task, TaskSpec};
 
@@ -241,7 +241,9 @@ pub(crate) fn rejection(state: &State, node: &Node, load: &Load, desired: TaskRe
     if memory > 0 && memory_bytes + u128::from(memory) > node.description.memory_bytes.into() {
         return Some(Unschedulable::Memory(memory));
     }
-    if let Some(port) = task.ports.iter().find(|port| load.has_port(state, desired.key, port, leaving)) {
+    let may_mix_modes = || !task.networks.is_empty() && state.supports(node.id, PROTOCOL_0_4);
+    if let Some(port) = task.ports.iter().find(|port| load.has_port(state, desired.key, port, may_mix_modes(), leaving))
+    {
         let number = port.published.unwrap_or(0);
         return Some(Unschedulable::Port(format!("{number}/{}", port.protocol.as_str())));
     }

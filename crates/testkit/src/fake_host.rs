@@ -419,8 +419,9 @@ impl FakeHost {
             .find(|(other, theirs)| {
                 assigned.spec.ports.iter().any(|port| {
                     let shared = other.assigned.service.stack == assigned.service.stack
-                        && port.mode == PublishMode::Ingress
-                        && theirs.mode == PublishMode::Ingress;
+                        && [port.mode, theirs.mode].contains(&PublishMode::Ingress)
+                        && (port.mode == theirs.mode
+                            || !(assigned.addresses.is_empty() || other.assigned.addresses.is_empty()));
                     port.published == theirs.published && port.protocol == theirs.protocol && !shared
                 })
             })

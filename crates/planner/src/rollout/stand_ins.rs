@@ -24,9 +24,14 @@ pub(crate) fn is_needed(
     if successors.is_empty() || is_in_the_way(state, key, old) {
         return false;
     }
+    let are_several = old
+        .spec
+        .mode
+        .slots()
+        .map_or_else(|| state.tasks_of(key).filter(|task| task.is_active()).nth(1).is_some(), |slots| slots > 1);
     let mut is_awaited = |successor: &ServiceKey, new: &Service| {
         cannot_start(state, successor, new)
-            || (may_overlap(state, (key, old, old.spec.mode.slots() > Some(1)), new)
+            || (may_overlap(state, (key, old, are_several), new)
                 && (new.rollout.has_canaries() || is_unproven(state, (successor, new), now, needs)))
     };
     successors.into_iter().any(|(key, new)| !desired_slots(state, key, new).is_empty() && is_awaited(key, new))
@@ -80,7 +85,8 @@ pub(super) fn may_overlap(
     new: &Service,
 ) -> bool {
     // With several replicas, two versions also run at once in a rolling update.
-    let is_rolling = are_several && !holds_anything(state, key, old);
+    let may_share_ports = ports::may_start_first(&old.spec) || ports::may_start_first(&new.spec);
+    let is_rolling = are_several && may_share_ports && !holds_resources(state, key, old);
     // A new sidecar waits for the old one with its name or its volume, and is not reported as pending.
     let has_sidecars = !old.task_spec.sidecars.is_empty() || !new.task_spec.sidecars.is_empty();
     (new.spec.update.order == UpdateOrder::StartFirst || is_rolling) && !has_sidecars
@@ -110,6 +116,10 @@ pub(super) fn is_unproven(
 
 /// Whether its tasks have something that another task may be waiting for.
 fn holds_anything(state: &State, key: &ServiceKey, service: &Service) -> bool {
+    !ports::may_start_first(&service.spec) || holds_resources(state, key, service)
+}
+
+fn holds_resources(state: &State, key: &ServiceKey, service: &Service) -> bool {
     let mut networks = service.task_spec.networks.keys().filter_map(|name| state.networks.get(name));
     let has_claim = |spec: &stack_model::TaskSpec| {
         spec.resources.cpu_reservation_millis > 0
@@ -121,7 +131,6 @@ fn holds_anything(state: &State, key: &ServiceKey, service: &Service) -> bool {
     let has_limit =
         |task: &Task| state.nodes.get(&task.node).is_some_and(|node| node.description.capacity.max_tasks.is_some());
     service.task_spec.with_sidecars().any(has_claim)
-        || !ports::may_start_first(&service.spec)
         || networks.any(|network| network.fixed.contains_key(key))
         || state
             .tasks_of(key)

@@ -44,12 +44,17 @@ pub(crate) struct Load {
 struct Holder {
     service: ServiceKey,
     port: PublishedPort,
+    /// The tasks are on overlay networks, where the agent chooses among all that have the port.
+    has_networks: bool,
     tasks: u32,
 }
 
 impl Holder {
-    fn is(&self, service: &ServiceKey, port: &PublishedPort) -> bool {
-        self.service == *service && self.port.mode == port.mode && self.port.host_ip == port.host_ip
+    fn is(&self, service: &ServiceKey, spec: &TaskSpec, port: &PublishedPort) -> bool {
+        self.service == *service
+            && self.has_networks != spec.networks.is_empty()
+            && self.port.mode == port.mode
+            && self.port.host_ip == port.host_ip
     }
 }
 
@@ -72,9 +77,14 @@ impl Load {
         *self.of_service.entry(service.clone()).or_default() += 1;
         for port in &spec.ports {
             let holders = self.ports.entry((port.published, port.protocol)).or_default();
-            match holders.iter_mut().find(|holder| holder.is(service, port)) {
+            match holders.iter_mut().find(|holder| holder.is(service, spec, port)) {
                 Some(holder) => holder.tasks += 1,
-                None => holders.push(Holder { service: service.clone(), port: port.clone(), tasks: 1 }),
+                None => holders.push(Holder {
+                    service: service.clone(),
+                    port: port.clone(),
+                    has_networks: !spec.networks.is_empty(),
+                    tasks: 1,
+                }),
             }
         }
         for (kind, amount) in &spec.container.generic_resources {
@@ -90,7 +100,7 @@ impl Load {
         decrement(&mut self.of_service, service);
         for port in &spec.ports {
             let Some(holders) = self.ports.get_mut(&(port.published, port.protocol)) else { continue };
-            holders.iter_mut().filter(|holder| holder.is(service, port)).for_each(|holder| holder.tasks -= 1);
+            holders.iter_mut().filter(|holder| holder.is(service, spec, port)).for_each(|holder| holder.tasks -= 1);
             holders.retain(|holder| holder.tasks > 0);
         }
         for (kind, amount) in &spec.container.generic_resources {
@@ -123,26 +133,32 @@ impl Load {
     }
 
     /// Whether a port that a task of the service would publish is taken. Tasks of one service share its ingress ports,
-    /// as do those of a stack, in which a port can only be passing from one service to another. `leaving` releases its ports before
-    /// the new task starts.
+    /// as do those of a stack, in which a port can only be passing from one service to another. With `may_mix_modes`, so do
+    /// the tasks between which a port changes its mode. `leaving` releases its ports before the new task starts.
     pub(crate) fn has_port(
         &self,
         state: &State,
         service: &ServiceKey,
         port: &PublishedPort,
+        may_mix_modes: bool,
         leaving: Option<&Task>,
     ) -> bool {
         let holders = self.ports.get(&(port.published, port.protocol));
         holders.into_iter().flatten().filter(|holder| overlap(holder.port.host_ip, port.host_ip)).any(|holder| {
             let is_own = holder.service == *service;
             let is_sibling = || holder.service.stack == service.stack && state.controllers_support(PROTOCOL_0_4);
-            let is_shared = (is_own || is_sibling())
-                && holder.port.mode == PublishMode::Ingress
-                && port.mode == PublishMode::Ingress;
+            let modes_agree = if holder.port.mode == port.mode {
+                port.mode == PublishMode::Ingress
+            } else {
+                may_mix_modes && holder.has_networks && holder.port.host_ip == port.host_ip
+            };
+            let is_shared = (is_own || is_sibling()) && modes_agree;
             let is_given_away = is_own
                 && holder.tasks == 1
                 && leaving.is_some_and(|leaving| {
-                    let same = |old: &PublishedPort| old.published == port.published && old.protocol == port.protocol;
+                    let same = |old: &PublishedPort| {
+                        (old.published, old.protocol, old.mode) == (port.published, port.protocol, holder.port.mode)
+                    };
                     leaving.spec.ports.iter().any(same)
                 });
             !is_shared && !is_given_away
