@@ -29,6 +29,8 @@ enum Outcome {
     Response(StatusCode),
     /// The successful response to [`Question::Page`].
     Page,
+    /// The response of a gRPC server to [`Question::Call`].
+    Grpc,
     NoHandshake,
     Closed,
 }
@@ -38,6 +40,7 @@ enum Question {
     Options,
     OptionsAfterProxyHeader,
     Page,
+    Call,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -147,7 +150,7 @@ pub async fn is_mismatch(probe: &ProtocolProbe, address: SocketAddr, occasion: O
         // nginx, Apache and Go answer plain HTTP on a TLS port with 400.
         Outcome::Response(status) if own.tls || status != StatusCode::BAD_REQUEST => return Some(false),
         Outcome::NoHandshake => return Some(true),
-        Outcome::Response(_) | Outcome::Page | Outcome::Closed => {}
+        Outcome::Response(_) | Outcome::Page | Outcome::Grpc | Outcome::Closed => {}
     }
     let responds = async |config| matches!(attempt(&config).await, Some(Outcome::Response(_)));
     if !own.tls && responds(protocol::Transport { tls: true, server_name: Some(host.clone()), ..own.clone() }).await {
@@ -168,9 +171,10 @@ pub async fn is_mismatch(probe: &ProtocolProbe, address: SocketAddr, occasion: O
     }
     // A route for HTTP/1 also serves gRPC, so an existing one may work as it is meant to.
     Some(
-        occasion == Occasion::RouteChange
-            && ask(&other, Question::Page).await == Some(Outcome::Page)
-            && ask(own, Question::Page).await == Some(Outcome::Closed),
+        ask(&other, Question::Page).await == Some(Outcome::Page)
+            && ask(own, Question::Page).await == Some(Outcome::Closed)
+            && (occasion == Occasion::RouteChange
+                || matches!(ask(&other, Question::Call).await, Some(Outcome::Response(_)))),
     )
 }
 
@@ -181,8 +185,17 @@ async fn request(config: &protocol::Transport, host: &str, address: SocketAddr, 
     let Ok(connection) = transport.handshake(stream, transport.key(config.http2)).await else {
         return Some(if config.tls { Outcome::NoHandshake } else { Outcome::Closed });
     };
-    let (method, path) = if question == Question::Page { (Method::GET, "/") } else { (Method::OPTIONS, HEALTH_PATH) };
+    let (method, path) = match question {
+        Question::Options | Question::OptionsAfterProxyHeader => (Method::OPTIONS, HEALTH_PATH),
+        Question::Page => (Method::GET, "/"),
+        Question::Call => (Method::POST, HEALTH_PATH),
+    };
     let head = Request::builder().method(method).header(header::HOST, host).header(header::USER_AGENT, "stack-proxy");
+    let head = if question == Question::Call {
+        head.header(header::CONTENT_TYPE, "application/grpc").header(header::TE, "trailers")
+    } else {
+        head
+    };
     let (mut head, body) = head.body(RequestBody::default()).ok()?.into_parts();
     transport::set_target(&mut head, PathAndQuery::from_static(path), config.http2, config.tls)?;
     let response = match connection.sender {
@@ -194,6 +207,9 @@ async fn request(config: &protocol::Transport, host: &str, address: SocketAddr, 
         .headers()
         .get(header::CONTENT_TYPE)
         .is_some_and(|value| value.as_bytes().starts_with(b"application/grpc"));
-    let is_page = question == Question::Page && response.status() < StatusCode::BAD_REQUEST && !is_grpc;
-    Some(if is_page { Outcome::Page } else { Outcome::Response(response.status()) })
+    Some(match question {
+        Question::Page if response.status() < StatusCode::BAD_REQUEST && !is_grpc => Outcome::Page,
+        Question::Call if is_grpc => Outcome::Grpc,
+        _ => Outcome::Response(response.status()),
+    })
 }

@@ -161,9 +161,11 @@ async fn a_tcp_route_gets_the_decrypted_bytes_of_permitted_clients() {
 
 #[tokio::test]
 async fn a_route_for_http1_may_lead_to_a_port_for_http2_only_if_that_speaks_grpc() {
-    for (content_type, expected) in [("text/html", true), ("application/grpc", false)] {
+    let (html, grpc) = ("text/html", "application/grpc");
+    for (page, call) in [(html, html), (html, grpc), (grpc, grpc)] {
         let (listener, address) = listen().await;
-        let respond = hyper::service::service_fn(move |_| async move {
+        let respond = hyper::service::service_fn(move |request: http::Request<_>| async move {
+            let content_type = if request.method() == http::Method::POST { call } else { page };
             http::Response::builder().header("content-type", content_type).body(String::new())
         });
         tokio::spawn(async move {
@@ -175,7 +177,11 @@ async fn a_route_for_http1_may_lead_to_a_port_for_http2_only_if_that_speaks_grpc
         let proxy = Proxy::start(&[address]).await;
         let (host, transport) = ("plain.test".to_owned(), Transport::default());
         let probe = ProtocolProbe { host, transport, passthrough: false, proxy_protocol: false };
-        let is_right = async || proxy.process.is_mismatch(address, probe.clone()).await == Some(expected);
-        crate::harness::wait(content_type, is_right).await;
+        let is_right = async || proxy.process.is_mismatch(address, probe.clone()).await == Some(page == html);
+        crate::harness::wait("the probe of a changed route", is_right).await;
+        let is_right = async || {
+            proxy.process.protocol_mismatches(["web".to_owned()].into()).await.unwrap().is_empty() == (call == grpc)
+        };
+        crate::harness::wait("the routine probe", is_right).await;
     }
 }
