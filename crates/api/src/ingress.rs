@@ -25,6 +25,9 @@ pub struct IngressView {
     pub dns: Option<String>,
     /// The certificate of the CA for `tls: internal`, in PEM.
     pub internal_ca: Option<String>,
+    /// For one stack: `stack/service:port` of each new target of a published port on which no task accepts connections.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub refused_targets: Vec<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -33,7 +36,7 @@ pub struct RouteView {
     /// `stack/service`.
     pub service: ServiceKey,
     pub route: IngressRoute,
-    /// `stack/service:port` of the former tasks, while they still get its requests.
+    /// `stack/service:port` of the former tasks, or the wildcard of another stack, while that still gets its requests.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub served_by: Option<String>,
     /// The tasks that get its requests.

@@ -4,6 +4,7 @@ pub mod copy_conflicts;
 pub mod data_warnings;
 pub mod dns_names;
 pub mod events;
+pub mod ingress;
 pub mod origin;
 pub mod removal;
 pub mod restored;

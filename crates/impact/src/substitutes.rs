@@ -9,7 +9,9 @@ use stack_planner::State;
 use stack_planner::ingress::certificates::Issuer;
 use stack_planner::ingress::protection::is_protected;
 use stack_planner::ingress::substitutes::{FormerTls, is_waiting, issued};
-use stack_planner::ingress::{certificate, certificate_in};
+use stack_planner::ingress::{certificate, certificate_in, owner};
+
+use crate::ingress::{wider_name, withhold};
 
 /// Returns the names of a certificate, and its expiry.
 type Inspect = fn(&Content) -> Option<(Vec<String>, Timestamp)>;
@@ -17,12 +19,14 @@ type Inspect = fn(&Content) -> Option<(Vec<String>, Timestamp)>;
 /// Whether the result of [`fill`] may have changed with time alone.
 pub fn has_expired_certificate(state: &State, now: Timestamp, inspect: Inspect) -> bool {
     let ingress = &state.ingress;
-    ingress.routes().any(|(_, routed, route)| match route.tls {
-        Tls::Secret { .. } => {
-            certificate(state, routed, route).and_then(|pem| inspect(&pem)).is_some_and(|(_, end)| end <= now)
-        }
-        _ => is_waiting(ingress, route, now) && certificate(state, routed, route).is_some(),
-    })
+    let has_expired = |pem: &Content| inspect(pem).is_some_and(|(_, end)| end <= now);
+    let mut of_secrets = ingress.routes().filter(|(.., route)| matches!(route.tls, Tls::Secret { .. }));
+    let mut issued = ingress.acme.values().chain(ingress.internal.values()).flat_map(|record| &record.issued);
+    let mut former = ingress.former_tls.values();
+    of_secrets.any(|(_, routed, route)| certificate(state, routed, route).is_some_and(|pem| has_expired(&pem)))
+        || former.any(|tls| matches!(tls, FormerTls::Certificate(pem) if has_expired(pem)))
+        || (issued.any(|one| one.not_after <= now)
+            && ingress.routes().any(|(.., route)| is_waiting(ingress, route, now)))
 }
 
 pub fn fill(state: &State, document: &mut IngressDocument, now: Timestamp, inspect: Inspect) {
@@ -87,9 +91,29 @@ pub fn fill(state: &State, document: &mut IngressDocument, now: Timestamp, inspe
     }
     for tls in ingress.former_tls.values() {
         if let FormerTls::Passthrough(service, route) = tls {
+            if let Some(path) = wildcards.get(&wildcard_of(&route.host)).filter(|_| owner(state, &route.host).is_none())
+            {
+                document.split_off(&route.host, path, false);
+            }
             pass_through(document, service, route);
         }
     }
+    withhold(document, names_of_plain_wildcards(state, document));
+}
+
+/// The new names without a certificate whose visitors came in plain HTTP, and would be redirected to a failing handshake.
+fn names_of_plain_wildcards(state: &State, document: &IngressDocument) -> BTreeSet<String> {
+    let routes = || document.routes.iter().map(|served| &served.route);
+    let mut is_plain = BTreeMap::<&str, bool>::new();
+    routes().for_each(|route| *is_plain.entry(&route.host).or_insert(true) &= route.tls == Tls::None);
+    let is_bare = |route: &&IngressRoute| {
+        Issuer::of(&route.tls).is_some()
+            && !document.certificates.contains_key(&route.host)
+            && !state.ingress.former_tls.contains_key(&route.host)
+            && wider_name(&route.host, |name| is_plain.contains_key(name))
+                .is_some_and(|name| is_plain.get(name.as_str()) == Some(&true))
+    };
+    routes().filter(is_bare).map(|route| route.host.clone()).collect()
 }
 
 /// A name that has fallen to a wildcard without a certificate keeps its own. `wildcards` has a path of each; the best certificates

@@ -2,10 +2,11 @@
 
 pub mod certificates;
 pub mod earlier;
+mod foreign_wildcards;
 pub mod handover;
 mod maintenance;
 pub mod protection;
-mod redirects;
+pub mod redirects;
 pub(crate) mod restore;
 mod retained;
 pub mod secrets;
@@ -18,8 +19,7 @@ use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
 use serde::{Deserialize, Serialize};
 use stack_model::ingress::{
-    AcmeSettings, DnsProvider, DnsSettings, IngressDocument, IngressRoute, IngressSettings, PORTS, PreviousPort,
-    RestoredRoutes, ServedRoute, Tls,
+    AcmeSettings, DnsProvider, DnsSettings, IngressRoute, IngressSettings, PORTS, PreviousPort, RestoredRoutes, Tls,
 };
 use stack_model::node::PROTOCOL_0_4;
 use stack_model::spec::{Protocol, ServiceSpec};
@@ -108,7 +108,8 @@ impl RoutedService {
         !self.handovers.is_empty() || self.protection.is_some() || !self.earlier.is_empty()
     }
 
-    fn handover(&self, route: &IngressRoute) -> Option<&Handover> {
+    #[must_use]
+    pub fn handover(&self, route: &IngressRoute) -> Option<&Handover> {
         self.handovers.iter().find(|handover| self.routes.get(handover.route) == Some(route))
     }
 
@@ -202,7 +203,7 @@ impl Ingress {
         })
     }
 
-    fn of_stack<'a>(
+    pub fn of_stack<'a>(
         &'a self,
         stack: &StackName,
     ) -> impl Iterator<Item = (&'a ServiceKey, &'a RoutedService)> + use<'a> {
@@ -498,79 +499,7 @@ pub fn join_pem(files: Vec<&[u8]>) -> Content {
     Content(files.join(&b'\n'))
 }
 
-fn is_drained(node: &Node) -> bool {
+#[must_use]
+pub fn is_drained(node: &Node) -> bool {
     node.availability == Availability::Drain && node.description.protocol >= PROTOCOL_0_4
-}
-
-/// [`document`] with what only this host gets.
-#[must_use]
-pub fn document_for(state: &State, node: NodeId) -> IngressDocument {
-    let is_current =
-        |node: &&Node| node.description.protocol >= PROTOCOL_0_4 && state.controllers_support(PROTOCOL_0_4);
-    let node = state.nodes.get(&node).filter(is_current);
-    let restored = node.and(state.ingress.restored.as_deref()).cloned();
-    IngressDocument { is_drained: node.is_some_and(is_drained), restored, ..document(state) }
-}
-
-/// What every host serves.
-#[must_use]
-pub fn document(state: &State) -> IngressDocument {
-    let ingress = &state.ingress;
-    let mut document = IngressDocument {
-        generation: ingress.generation,
-        maintenance: maintenance::pages(state),
-        settings: IngressSettings::clone(&ingress.settings),
-        ..IngressDocument::default()
-    };
-    let mut first_routes = BTreeMap::new();
-    for (index, (key, ..)) in ingress.routes().enumerate() {
-        first_routes.entry(key).or_insert(index);
-    }
-    let authenticator = |stack: &StackName, route: &IngressRoute| {
-        ingress.authenticator(stack, route).and_then(|(key, index)| Some(first_routes.get(key)? + index))
-    };
-    for (key, routed, route) in ingress.routes() {
-        let predecessor = routed.predecessor(route);
-        let served = predecessor
-            .map_or_else(|| earlier::with_redirects_in_force(&routed.earlier, route.clone()), |old| old.serves(route));
-        if !document.certificates.contains_key(&route.host) {
-            document.certificates.extend(certificate(state, routed, &served).map(|pem| (route.host.clone(), pem)));
-        }
-        let order =
-            ingress.acme.get(&route.host).filter(|_| !route.needs_dns()).and_then(|record| record.order.as_ref());
-        document.challenges.extend(order.and_then(|order| order.challenge.clone()));
-        let proof = order.filter(|_| route.tls == Tls::AcmeTls).and_then(|order| order.alpn_certificate.clone());
-        document.alpn_challenges.extend(proof.map(|pem| (route.host.clone(), pem)));
-        // Without its content, the route rejects every user.
-        let content = |name: &String| routed.secrets.get(name).and_then(|id| state.contents.get(id)).cloned();
-        document.routes.push(ServedRoute {
-            service: predecessor.map_or(key, |old| &old.service).clone(),
-            users: served.basic_auth.as_ref().and_then(content),
-            backend_ca: served.options.backend_ca.as_ref().and_then(content),
-            authenticator: authenticator(&key.stack, &served),
-            has_canaries: routed.has_canaries,
-            is_stopped: routed.is_stopped,
-            previous: match predecessor {
-                Some(old) => old.previous.clone(),
-                None => route.port.and_then(|port| routed.previous_ports.get(&port)).cloned(),
-            },
-            excluded: routed.handover(route).map(|one| one.excluded.clone()).unwrap_or_default(),
-            prefix: predecessor.map(|old| old.route.path.clone()).or_else(|| routed.handover(route)?.prefix.clone()),
-            older: match predecessor {
-                Some(old) => earlier::older_tasks(state, &key.stack, &old.earlier, &old.with_own_host(&served)),
-                None => earlier::older_tasks(state, &key.stack, &routed.earlier, &served),
-            },
-            route: served,
-        });
-    }
-    earlier::keep_removed_paths(state, &mut document);
-    protection::enforce(state, &mut document, authenticator);
-    if ingress.services.values().any(RoutedService::is_in_transition)
-        && state.nodes.values().any(|node| node.description.protocol < PROTOCOL_0_4)
-    {
-        for served in &mut document.routes {
-            (served.excluded, served.prefix, served.older) = Default::default();
-        }
-    }
-    document
 }

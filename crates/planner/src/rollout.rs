@@ -7,7 +7,7 @@ pub mod drain;
 pub(crate) mod former_slots;
 pub(crate) mod gates;
 pub(crate) mod jobs;
-pub(crate) mod listeners;
+pub mod listeners;
 pub mod machine;
 pub mod runs;
 pub mod sidecars;

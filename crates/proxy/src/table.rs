@@ -34,7 +34,7 @@ pub struct Host {
     pub certificate: Option<Certificate>,
     pub maintenance: Option<Bytes>,
     pub tcp: Option<Arc<Route>>,
-    /// Its TLS connections still go to the TCP route of `*`, because it has no certificate yet.
+    /// Its TLS connections still go to [`Table::passthrough`], because it has no certificate yet.
     pub is_pending: bool,
     root: Option<Arc<Route>>,
     /// The other routes, by path.
@@ -80,6 +80,10 @@ impl Route {
 
     pub const fn is_tcp(&self) -> bool {
         self.path.is_empty()
+    }
+
+    fn stack(&self) -> Option<&str> {
+        self.config.service.split('/').next()
     }
 
     const fn is_restricted(&self) -> bool {
@@ -152,9 +156,11 @@ impl Table {
             host.tcp = config.tcp.map(|config| Route::new((&name, String::new()), config, old, upstreams));
             // Access rules may be delayed, but never bypassed once they have applied.
             let is_open = |route: &Arc<Route>| !route.is_restricted();
+            let is_old_proxy = |old: &Route| {
+                old.host == ANY_HOST || (old.host != name && host.routes().all(|new| new.stack() != old.stack()))
+            };
             let was_passed = || {
-                tls::tcp_route(previous, &name)
-                    .is_some_and(|route| route.host == ANY_HOST && !route.config.options.is_closed)
+                tls::tcp_route(previous, &name).is_some_and(|old| is_old_proxy(old) && !old.config.options.is_closed)
             };
             host.is_pending = host.https && host.certificate.is_none() && (host.routes().all(is_open) || was_passed());
             hosts.insert(key.to_owned(), host);
@@ -164,10 +170,17 @@ impl Table {
 
     /// `name` must be lowercase.
     pub fn host(&self, name: &str) -> Option<&Host> {
-        self.exact
-            .get(name)
-            .or_else(|| self.wildcards.get(name.split_once('.').filter(|(label, _)| !label.is_empty())?.1))
-            .or_else(|| self.exact.get(ANY_HOST))
+        self.exact.get(name).or_else(|| self.wildcard(name)).or_else(|| self.exact.get(ANY_HOST))
+    }
+
+    fn wildcard(&self, name: &str) -> Option<&Host> {
+        self.wildcards.get(name.split_once('.').filter(|(label, _)| !label.is_empty())?.1)
+    }
+
+    /// The route of a wildcard that passes a name through.
+    pub fn passthrough(&self, name: &str) -> Option<&Arc<Route>> {
+        let wider = self.wildcard(name).into_iter().chain(self.exact.get(ANY_HOST));
+        wider.flat_map(|host| &host.tcp).find(|route| route.config.options.passthrough)
     }
 
     pub fn routes(&self) -> impl Iterator<Item = &Arc<Route>> {
@@ -268,6 +281,18 @@ mod tests {
             ("c.a.test", "/x/../y", "*.a.test/"),
         ] {
             assert_eq!(find(&table, host, path), expected, "{host}{path}");
+        }
+    }
+
+    #[test]
+    fn a_name_without_a_certificate_stays_with_any_wildcard_that_passes_it_through() {
+        for wildcard in ["*", "*.test"] {
+            let (mut config, mut passed) = (Routes::default(), protocol::Route::default());
+            passed.options.passthrough = true;
+            config.hosts.entry(wildcard.to_owned()).or_default().tcp = Some(passed);
+            config.hosts.entry("a.test".to_owned()).or_default().https = true;
+            let table = Table::new(config, &Table::default(), &mut Upstreams::new(1));
+            assert_eq!(tls::tcp_route(&table, "a.test").unwrap().host, wildcard);
         }
     }
 

@@ -8,7 +8,6 @@ use rustls::server::{Accepted, Acceptor, ClientHello, ResolvesServerCert};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
-use stack_proxy::protocol::ANY_HOST;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio_rustls::server::{StartHandshake, TlsStream};
@@ -98,7 +97,7 @@ pub async fn accept(mut stream: TcpStream, shared: &Shared, http: &Arc<ServerCon
 /// A name that moves here from another proxy stays there until it has a certificate.
 pub fn tcp_route<'a>(table: &'a Table, name: &str) -> Option<&'a Arc<Route>> {
     let host = table.host(name)?;
-    host.tcp.as_ref().or_else(|| table.host(ANY_HOST).filter(|_| host.is_pending)?.tcp.as_ref())
+    host.tcp.as_ref().or_else(|| host.is_pending.then(|| table.passthrough(name))?)
 }
 
 /// rustls limits the size of the message.

@@ -97,6 +97,7 @@ impl RouteReport {
         lost_rules(&self.routes, &view.routes).for_each(|warning| output::warning(&warning));
         warnings(&self.routes, &view.routes, output::now()).iter().for_each(|warning| output::warning(warning));
         self.warn_of_shadowed(client, &view.routes).await;
+        view.routes.iter().filter_map(unserved).for_each(|warning| output::warning(&warning));
         for address in &self.closed {
             let (host, path) = address.split_at(address.find('/').unwrap_or(0));
             let [old, new] = [&self.routes, &view.routes]
@@ -125,6 +126,26 @@ impl RouteReport {
         warn_about_proxies(&view);
         Ok(())
     }
+}
+
+/// Fails if a published port has got a target that no task listens on.
+pub async fn require_targets(client: &Client, stack: &str, time_left: Duration) -> Result<(), Failure> {
+    let view = wait(client, Some(stack), APPLY_TIMEOUT.min(time_left), |_| true).await?;
+    let Some(target) = view.refused_targets.first() else { return Ok(()) };
+    output::progress(&format!("waiting for {target} to accept connections"));
+    let timeout = LISTEN_TIMEOUT.to_duration().min(time_left);
+    let view = wait(client, Some(stack), timeout, |view| view.refused_targets.is_empty()).await?;
+    let Some(target) = view.refused_targets.first() else { return Ok(()) };
+    let message = format!("a published port does not work: no task of its new target {target} accepts connections");
+    Err(Failure::new(ExitCode::NotConverged, message)
+        .with_hint("`ports` must suit the container, which must listen on 0.0.0.0; a slow start needs a health check"))
+}
+
+fn unserved(view: &RouteView) -> Option<String> {
+    if let Some(wildcard) = view.served_by.as_ref().filter(|former| former.starts_with('*')) {
+        return Some(format!("{} stays with `{wildcard}` until all routes of its name can be served", view.url));
+    }
+    (view.route.port.is_some() && view.backends.is_empty()).then(|| format!("{} has no ready task", view.url))
 }
 
 fn successor<'a>(old: &RouteView, after: &'a [RouteView]) -> Option<&'a RouteView> {
@@ -171,7 +192,13 @@ fn lost_between_stacks(before: &[RouteView], after: &[RouteView], all: &[RouteVi
     let wildcards = all.iter().filter(|view| Some(&view.service.stack) != own && view.route.host.starts_with('*'));
     let [old, new] = [before, after].map(|views| Vec::from_iter(views.iter().chain(wildcards.clone()).cloned()));
     let known: BTreeSet<String> = lost_rules(before, after).collect();
-    lost_rules(&old, &new).filter(|warning| !known.contains(warning)).collect()
+    let has_tls = |views: &[RouteView], host: &str| {
+        serving_route_as(views.iter().map(|view| &view.route), host, "/", true).map(|route| route.tls != Tls::None)
+    };
+    let taken = after.iter().map(|view| &view.route.host).filter(|host| has_tls(before, host).is_none());
+    let plain = taken.filter(|host| has_tls(&old, host) == Some(true) && has_tls(&new, host) == Some(false));
+    let lost_tls: BTreeSet<String> = plain.map(|host| format!("{host} no longer has TLS")).collect();
+    lost_rules(&old, &new).filter(|warning| !known.contains(warning)).chain(lost_tls).collect()
 }
 
 /// Pure. Lost routes, and hosts that visitors cannot use.
@@ -255,6 +282,9 @@ mod tests {
         assert_eq!(lost_between_stacks(&[], &own(None), &foreign(staff)), warning);
         assert_eq!(lost_between_stacks(&own(staff), &[], &foreign(None)), warning);
         assert!(lost_between_stacks(&own(staff), &own(None), &foreign(staff)).is_empty());
+        let mut plain = own(None);
+        plain[0].route.tls = Tls::None;
+        assert_eq!(lost_between_stacks(&[], &plain, &foreign(None)), ["x.a.test no longer has TLS"]);
     }
 
     #[test]

@@ -11,6 +11,7 @@ use stack_api::ingress::{
 use stack_api::routes;
 use stack_api::views::Written;
 use stack_certificates::{acme, x509};
+use stack_impact::ingress::{awaited_names, document_for};
 use stack_impact::substitutes;
 use stack_model::ingress::{DnsProvider, DnsSettings, IngressSettings};
 use stack_model::{Readiness, ServiceKey};
@@ -19,7 +20,7 @@ use stack_planner::ingress::{self, AcmeAccount, IngressChange};
 use stack_planner::{Command, State, protocol};
 
 use super::session::{LONG_POLL_TIMEOUT, long_poll, only_the_leader};
-use super::{Context, Failure, admission};
+use super::{Context, Failure, admission, route_ports};
 use crate::control::proxies;
 use crate::control::wakeups::Scope;
 
@@ -29,7 +30,7 @@ const MAINTENANCE_PAGE: &str = "<!doctype html>\n<meta name=\"viewport\" content
 
 /// Pure. The routes of all stacks or of one, sorted by host and path.
 pub(super) fn route_views(state: &State, stack: Option<&str>, proxies: &[ProxyView]) -> Vec<RouteView> {
-    let due = schedule(&state.ingress);
+    let (due, awaited) = (schedule(&state.ingress), awaited_names(&state.ingress));
     let backends = |key: &ServiceKey| {
         let tasks = state.tasks_of(key).filter(|task| task.is_active() && task.status.ready);
         let tasks = tasks.filter_map(|task| Some((task.id, state.nodes.get(&task.node)?)));
@@ -60,14 +61,13 @@ pub(super) fn route_views(state: &State, stack: Option<&str>, proxies: &[ProxyVi
         let was_refused = state.alerts.refusing_upstreams.contains_key(&upstream);
         // The client may have no right to see the service of another stack.
         let former = routed.predecessor(route).filter(|old| old.service.stack == key.stack);
+        let wildcard = awaited.get(route.host.as_str()).map(ToString::to_string);
         RouteView {
             refused: accepts.is_some_and(|accepts| !accepts || was_refused),
             url: route.url(),
             service: key.clone(),
             route: route.clone(),
-            served_by: former
-                .map(|old| old.route.upstream(&old.service))
-                .or_else(|| Some(routed.predecessor(route)?.route.url())),
+            served_by: wildcard.or_else(|| former.map(|old| old.route.upstream(&old.service))),
             backends: if route.port.is_some() { backends(former.map_or(key, |old| &old.service)) } else { Vec::new() },
             certificate,
             maintenance: state.ingress.maintenance.contains_key(&route.host),
@@ -107,6 +107,7 @@ pub async fn show(context: &Context, query: StackQuery) -> Result<IngressView, F
             DnsProvider::Command { program } | DnsProvider::Client { program } => program.display().to_string(),
         }),
         internal_ca: ingress.internal_ca.as_deref().and_then(x509::public_part),
+        refused_targets: route_ports::refused_targets(context, &state, stack).await,
     })
 }
 
@@ -225,7 +226,7 @@ pub async fn document(
         is_due.then_some(state)
     });
     let document = state.map(|state| {
-        let mut document = ingress::document_for(&state, node);
+        let mut document = document_for(&state, node);
         substitutes::fill(&state, &mut document, horizon, x509::inspect);
         document
     });

@@ -78,7 +78,8 @@ fn old_login<'a>(state: &State, after: &'a State, spec: &StackSpec, route: &Ingr
         }
         state.tasks_of(key).any(|task| task.is_active() && task.spec.container != login.task_spec.container)
     });
-    routed.predecessor(routed.routes.get(index)?).map(|old| &old.service).or(is_replaced.then_some(key))
+    let former = routed.predecessor(routed.routes.get(index)?).map(|old| &old.service);
+    former.filter(|old| old.stack == key.stack).or(is_replaced.then_some(key))
 }
 
 /// While a release changes a name between HTTP and TCP, the old tasks keep only the route for `/`, and a TCP route has no
@@ -89,7 +90,9 @@ fn check_change_of_kind(
     keeps_tasks: impl Fn(&ServiceName) -> bool,
 ) -> Result<(), Failure> {
     let Some(stack) = state.stacks.get(&spec.name) else { return Ok(()) };
-    let kept = state.ingress.routes().filter_map(|(_, routed, route)| Some(&routed.predecessor(route)?.route));
+    let kept = state.ingress.routes().filter_map(|(key, routed, route)| {
+        Some(&routed.predecessor(route).filter(|old| old.service.stack == key.stack)?.route)
+    });
     let all = routes_of(&stack.spec).chain(kept).chain(routes_of(spec)).filter(|route| route.tls != Tls::None);
     let has_plain = |host: &str| {
         routes_of(&stack.spec).chain(routes_of(spec)).any(|route| route.host == host && route.tls == Tls::None)

@@ -1,4 +1,5 @@
-//! Rejects a change that sends a working URL to a closed port of running tasks, or in the wrong protocol. No rollout would hold it back.
+//! Probes running tasks for the changes that no rollout holds back: a URL or a published port that now leads to a closed port, or
+//! in the wrong protocol.
 
 use std::cell::LazyCell;
 use std::collections::BTreeMap;
@@ -9,10 +10,11 @@ use stack_api::ingress::{ProxyRequest, ProxyStatus, TaskProbe};
 use stack_api::{ErrorCode, routes};
 use stack_model::ingress::{IngressRoute, serving_route};
 use stack_model::node::PROTOCOL_0_4;
-use stack_model::{Node, ServiceKey, StackSpec, Task};
+use stack_model::{Node, ServiceKey, StackName, StackSpec, Task};
 use stack_planner::ingress::RoutedService;
+use stack_planner::rollout::listeners;
 use stack_planner::volumes::reconciliation::is_same_spec;
-use stack_planner::{Command, State};
+use stack_planner::{Command, State, is_current};
 
 use super::ingress_checks::routes_of;
 use super::{Context, Failure, admission};
@@ -78,18 +80,52 @@ fn new_targets<'a>(state: &'a State, command: &'a Command) -> Vec<Target<'a>> {
         let ca = protocol.as_ref().and_then(|protocol| after.as_ref()?.contents.get(protocol.ca.as_ref()?));
         let stays = |task: &&Task| task.is_active() && task.status.ready && is_same_spec(&task.spec, version);
         let tasks = state.tasks_of(&service).filter(stays).filter_map(|task| {
-            let node = state
-                .nodes
-                .get(&task.node)
-                .filter(|node| state.is_up(node.id) && state.supports(node.id, PROTOCOL_0_4))?;
-            let is_internal = |name: &String| state.networks.get(name).is_some_and(|network| network.spec.internal);
-            let (_, addresses) = task.addresses.iter().min_by_key(|(name, _)| is_internal(name))?;
-            let address = SocketAddr::new(*addresses.first()?, port);
+            let (node, address) = endpoint(state, task, port)?;
             Some((node, TaskProbe { address, protocol: protocol.clone(), ca: ca.cloned() }))
         });
         Some(Target { route, tasks: tasks.take(MAX_PROBES).collect(), service })
     });
     targets.collect()
+}
+
+/// Pure. The host that can probe a port of a task, and the address.
+fn endpoint<'a>(state: &'a State, task: &Task, port: u16) -> Option<(&'a Node, SocketAddr)> {
+    let node =
+        state.nodes.get(&task.node).filter(|node| state.is_up(node.id) && state.supports(node.id, PROTOCOL_0_4))?;
+    let is_internal = |name: &String| state.networks.get(name).is_some_and(|network| network.spec.internal);
+    let (_, addresses) = task.addresses.iter().min_by_key(|(name, _)| is_internal(name))?;
+    Some((node, SocketAddr::new(*addresses.first()?, port)))
+}
+
+async fn all_refuse(context: &Context, tasks: Vec<(&Node, TaskProbe)>) -> bool {
+    let probes: Vec<_> = tasks.into_iter().map(|(node, probe)| accepts(context, node, probe)).collect();
+    join_all(probes).await.into_iter().flatten().max() == Some(false)
+}
+
+/// Pure. The probes for each target that the last update of a service gave to a published port.
+fn published_targets<'a>(state: &'a State, stack: &StackName) -> BTreeMap<String, Vec<(&'a Node, TaskProbe)>> {
+    let mut targets = BTreeMap::new();
+    for (key, service) in state.services_of(stack).filter(|(_, service)| !service.removing) {
+        for port in service.previous.iter().flat_map(|old| listeners::changed_targets(&old.spec, &service.spec)) {
+            let serves = |task: &&Task| task.is_active() && task.status.ready && is_current(service, task);
+            let endpoints = state.tasks_of(key).filter(serves).filter_map(|task| endpoint(state, task, port));
+            let probes = endpoints.map(|(node, address)| (node, TaskProbe { address, protocol: None, ca: None }));
+            targets.insert(format!("{key}:{port}"), probes.take(MAX_PROBES).collect());
+        }
+    }
+    targets
+}
+
+/// An update that stops all replicas first does not wait for them.
+pub(super) async fn refused_targets(context: &Context, state: &State, stack: Option<&str>) -> Vec<String> {
+    let Some(stack) = stack.and_then(|name| name.parse().ok()).filter(|stack| context.sees(Some(stack))) else {
+        return Vec::new();
+    };
+    let mut checks = Vec::new();
+    for (target, tasks) in published_targets(state, &stack) {
+        checks.push(async move { all_refuse(context, tasks).await.then_some(target) });
+    }
+    join_all(checks).await.into_iter().flatten().collect()
 }
 
 async fn accepts(context: &Context, node: &Node, probe: TaskProbe) -> Option<bool> {
@@ -102,8 +138,7 @@ async fn accepts(context: &Context, node: &Node, probe: TaskProbe) -> Option<boo
 pub(super) async fn check(context: &Context, command: &Command) -> Result<(), Failure> {
     let state = context.store.state();
     for Target { route, service, tasks } in new_targets(&state, command) {
-        let probes: Vec<_> = tasks.into_iter().map(|(node, probe)| accepts(context, node, probe)).collect();
-        if join_all(probes).await.into_iter().flatten().max() == Some(false) {
+        if all_refuse(context, tasks).await {
             let message = format!(
                 "this would break {}: no task of {} accepts connections in its protocol",
                 route.url(),

@@ -4,11 +4,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
-use stack_model::ingress::{IngressDocument, IngressRoute, OlderTasks, serving_route, wildcard_of};
+use stack_model::ingress::{IngressRoute, OlderTasks, serving_route};
 use stack_model::{ContentId, ServiceKey, StackName, Task, TaskId};
 
 use super::handover::{is_updated, kind};
-use super::redirects::{final_route, keep_local_redirects, redirect_target, redirected_to};
+use super::redirects::{final_route, keep_local_redirects, redirected_to};
 use super::{Ingress, RoutedService};
 use crate::rollout::is_current;
 use crate::state::{Service, State};
@@ -107,7 +107,8 @@ impl EarlierRoutes {
     }
 }
 
-pub(super) fn older_tasks(
+#[must_use]
+pub fn older_tasks(
     state: &State,
     stack: &StackName,
     earlier: &[EarlierRoutes],
@@ -117,58 +118,11 @@ pub(super) fn older_tasks(
 }
 
 /// A route with the local redirects of the version that serves it.
-pub(super) fn with_redirects_in_force(earlier: &[EarlierRoutes], mut route: IngressRoute) -> IngressRoute {
+#[must_use]
+pub fn with_redirects_in_force(earlier: &[EarlierRoutes], mut route: IngressRoute) -> IngressRoute {
     let routes = earlier.iter().filter(|earlier| earlier.are_in_force).flat_map(|earlier| &earlier.routes);
     if let Some(old) = final_route(routes, &route.host, &route.path).filter(|_| route.port.is_some()) {
         keep_local_redirects(&mut route, old);
     }
     route
-}
-
-/// The addresses that the earlier routes of a service may have told apart, while its present ones do not.
-fn merged_addresses<'a>(
-    ingress: &'a Ingress,
-    stack: &StackName,
-    routed: &'a RoutedService,
-) -> Vec<(&'a str, &'a String)> {
-    let is_kept = |old: &IngressRoute| {
-        let is_same = |new: &IngressRoute| new.has_same_address(old) && new.port.is_some() == old.port.is_some();
-        !old.host.starts_with('*') && routed.routes.iter().any(is_same)
-    };
-    let old = routed.earlier.iter().flat_map(|earlier| &earlier.routes);
-    if old.clone().all(is_kept) {
-        return Vec::new();
-    }
-    let (mut hosts, paths): (BTreeSet<_>, BTreeSet<_>) =
-        old.chain(&routed.routes).map(|route| (route.host.as_str(), &route.path)).unzip();
-    let targets = ingress.of_stack(stack).flat_map(|(_, other)| &other.routes).filter_map(redirect_target);
-    hosts.extend(targets.filter(|name| hosts.contains(wildcard_of(name).as_str())).collect::<Vec<_>>());
-    hosts.into_iter().flat_map(|host| paths.iter().map(move |path| (host, *path))).collect()
-}
-
-/// A removed path falls to a shorter one, and a name to or from a wildcard. If that has the same service, its older tasks get the
-/// address as they did.
-pub(super) fn keep_removed_paths(state: &State, document: &mut IngressDocument) {
-    for (key, routed) in &state.ingress.services {
-        let addresses = merged_addresses(&state.ingress, &key.stack, routed).into_iter();
-        for ((host, path), is_tcp) in addresses.flat_map(|address| [(address, false), (address, true)]) {
-            let wider = document.serving_as(host, path, is_tcp);
-            let Some(wider) = wider.filter(|one| one.service == *key && one.route.is_tcp() == is_tcp) else { continue };
-            let address = IngressRoute { host: host.to_owned(), path: path.clone(), ..wider.route.clone() };
-            let older = older_tasks(state, &key.stack, &routed.earlier, &address);
-            let is_known = |one: &OlderTasks| routed.earlier.iter().any(|earlier| earlier.routes.contains(&one.route));
-            if address.port.is_some()
-                && older != wider.older
-                && older.iter().any(is_known)
-                && let Some(served) = document.split_off(host, path, is_tcp)
-            {
-                // A predecessor also knows tasks that a rollback has made current again.
-                served
-                    .older
-                    .retain(|one| older.iter().all(|new| one.tasks != new.tasks && one.tasks.is_disjoint(&new.tasks)));
-                served.older.extend(older);
-                served.route = with_redirects_in_force(&routed.earlier, served.route.clone());
-            }
-        }
-    }
 }

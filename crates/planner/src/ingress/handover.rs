@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
-use stack_model::ingress::{ANY_HOST, IngressRoute, PreviousPort, Tls, serving_route, wildcard_of};
+use stack_model::ingress::{ANY_HOST, IngressRoute, PreviousPort, Tls, serving_route};
 use stack_model::node::PROTOCOL_0_4;
 use stack_model::spec::FailureAction;
 use stack_model::{ServiceKey, ServiceSpec, StackSpec, Task, TaskId};
@@ -13,7 +13,7 @@ use stack_model::{ServiceKey, ServiceSpec, StackSpec, Task, TaskId};
 use super::earlier::{EarlierRoutes, with_redirects_in_force};
 use super::redirects::{final_route, keep_local_redirects, redirect_target, redirected_to};
 use super::retained::{self, Address};
-use super::{Ingress, RoutedService, protection, proxied_networks};
+use super::{Ingress, RoutedService, foreign_wildcards, protection, proxied_networks};
 use crate::rollout::transfers::has_ready_task;
 use crate::rollout::{is_current, stable};
 use crate::state::{Service, State};
@@ -63,7 +63,7 @@ pub(super) fn kind(route: &IngressRoute) -> [bool; 3] {
 }
 
 impl Predecessor {
-    fn of((owner, routed, route): OwnedRoute<'_>, from: Option<u64>) -> Option<Self> {
+    pub(super) fn of((owner, routed, route): OwnedRoute<'_>, from: Option<u64>) -> Option<Self> {
         Some(Self {
             service: owner.clone(),
             port: route.port?,
@@ -98,13 +98,15 @@ impl Predecessor {
     }
 
     /// Behind a redirect, its tasks had another name than the one that they now serve.
-    pub(super) fn with_own_host(&self, served: &IngressRoute) -> IngressRoute {
+    #[must_use]
+    pub fn with_own_host(&self, served: &IngressRoute) -> IngressRoute {
         let is_direct = serving_route([&self.route].into_iter(), &served.host, &self.route.path).is_some();
         IngressRoute { host: if is_direct { served } else { &self.route }.host.clone(), ..served.clone() }
     }
 
     /// The route for its tasks. It has its new options at once, unless they would expose those tasks or not suit them.
-    pub(super) fn serves(&self, new: &IngressRoute) -> IngressRoute {
+    #[must_use]
+    pub fn serves(&self, new: &IngressRoute) -> IngressRoute {
         let old = &self.route;
         let mut served = if old.is_tcp() || new.is_tcp() { old } else { new }.clone().with_transport_of(old);
         (served.host, served.path, served.strip_path) = (new.host.clone(), new.path.clone(), old.strip_path);
@@ -165,8 +167,12 @@ fn handover(
     // The service of a backup may have lost the route long ago, and has had no request since the restore.
     let reopens = before.is_closed(&key.stack, route) && !state.ingress.is_closed(&key.stack, route);
     let kept = predecessor.filter(|_| !reopens).and_then(|mut predecessor| {
-        let is_own = predecessor.service.stack == key.stack;
-        let old = state.services.get(&predecessor.service).filter(|old| is_own || !old.removing)?;
+        if predecessor.service.stack != key.stack {
+            let can_serve =
+                is_ready && !service.rollout.has_canaries() && !foreign_wildcards::awaits_login(state, key, route);
+            return (!is_idle && !can_serve).then(|| (predecessor, state.tasks_of(key).filter(is_unfit).collect()));
+        }
+        let old = state.services.get(&predecessor.service)?;
         let (had_route, later) = predecessor.follow(state, old, since);
         // A removed path may have become another one of its service.
         let is_ready = is_ready
@@ -279,19 +285,6 @@ pub(super) fn replaced<'a>(before: &'a Ingress, key: &ServiceKey, route: &Ingres
     })
 }
 
-/// The proxy of another stack that a name was passed through to. No option of the new route changes what that gets.
-/// A service that had routes serves a new name itself, and no proxy can answer for a login.
-fn old_proxy(before: &Ingress, state: &State, key: &ServiceKey, route: &IngressRoute) -> Option<Predecessor> {
-    let names = [&route.host, &wildcard_of(&route.host)];
-    let is_unrouted = || before.routes().all(|(.., old)| !names.contains(&&old.host));
-    let found = before.routes().find(|(.., old)| old.host == ANY_HOST && old.tls == Tls::Passthrough)?;
-    let is_taken = found.0.stack != key.stack && route.tls != Tls::None && route.port.is_some() && is_unrouted();
-    let routes = state.services_of(&key.stack).flat_map(|(_, service)| &service.spec.ingress);
-    let mut logins = routes.filter_map(|route| route.options.forward_auth.as_ref()?.key(&key.stack));
-    let is_new = !before.services.contains_key(key) && logins.all(|login| login != *key);
-    Predecessor::of(found, None).filter(|_| is_taken && is_new)
-}
-
 /// The revision at which a route came from another service, and that service if it may still get the requests.
 fn origin(
     before: &Ingress,
@@ -316,12 +309,16 @@ fn origin(
         // A new address waits for the tasks of its kind, and for those that need no access rule.
         let routed = before.services.get(key);
         let routes = routed.iter().flat_map(|routed| &routed.routes);
-        let spoken = routes.filter_map(|old| Some(routed?.predecessor(old).map_or(old, |kept| &kept.route)));
+        let spoken = routes.filter_map(|old| match routed?.predecessor(old) {
+            Some(kept) => (kept.service.stack == key.stack).then_some(&kept.route),
+            None => Some(old),
+        });
         let on_port: Vec<_> = spoken.filter(|old| old.port == route.port).map(kind).collect();
         let is_other_kind = !on_port.is_empty() && !on_port.contains(&kind(route));
         let is_bypass = protection::is_bypassed(routed, state.services.get(key)?, route);
-        let proxy = old_proxy(before, state, key, route);
-        return (is_other_kind || is_bypass || proxy.is_some()).then_some((state.revision, proxy));
+        let can_serve = !(on_port.is_empty() || is_other_kind || is_bypass);
+        let wildcard = if can_serve { None } else { foreign_wildcards::predecessor(before, state, key, route) };
+        return (is_other_kind || is_bypass || wildcard.is_some()).then_some((state.revision, wildcard));
     };
     let has_unfit = |last: &Handover| {
         let stable = state.services.get(owner).and_then(|service| service.rollout.stable());
@@ -340,6 +337,8 @@ fn origin(
             (state.revision, Predecessor::of((owner, routed, former), from))
         }
     };
+    // Another name may be in use already.
+    let predecessor = predecessor.filter(|old| old.service.stack == key.stack || former.host == route.host);
     let service = state.services.get(key)?;
     let has_returned = predecessor.as_ref().is_some_and(|old| {
         let is_unfit =

@@ -44,9 +44,3 @@ fn inherit(before: &State, state: &mut State) {
         state.ingress.maintenance.entry(host).or_insert(page);
     }
 }
-
-/// The pages of the names that have routes.
-pub(super) fn pages(state: &State) -> BTreeMap<String, String> {
-    let routed = state.ingress.maintenance.iter().filter(|(host, _)| owner(state, host).is_some());
-    routed.map(|(host, page)| (host.clone(), page.to_string())).collect()
-}

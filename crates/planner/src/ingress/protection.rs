@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
-use stack_model::ingress::{ANY_HOST, IngressDocument, IngressRoute, serving_route, wildcard_of};
+use stack_model::ingress::{ANY_HOST, IngressRoute, serving_route, wildcard_of};
 use stack_model::{ContentId, ServiceKey, StackName, Task, TaskId};
 
 use super::{Ingress, RoutedService, secrets};
@@ -44,7 +44,8 @@ impl Protection {
     }
 }
 
-const fn has_login(route: &IngressRoute) -> bool {
+#[must_use]
+pub const fn has_login(route: &IngressRoute) -> bool {
     route.basic_auth.is_some() || route.options.forward_auth.is_some()
 }
 
@@ -54,7 +55,8 @@ pub const fn is_protected(route: &IngressRoute) -> bool {
 }
 
 /// Another login, or other networks, apply at once: they say who may enter, and leave no task unprotected.
-fn with_lost_rules(new: &IngressRoute, old: &IngressRoute) -> IngressRoute {
+#[must_use]
+pub fn with_lost_rules(new: &IngressRoute, old: &IngressRoute) -> IngressRoute {
     let mut route = new.clone();
     if new.allow.is_empty() {
         route.allow.clone_from(&old.allow);
@@ -67,7 +69,7 @@ fn with_lost_rules(new: &IngressRoute, old: &IngressRoute) -> IngressRoute {
 }
 
 /// Old tasks trust the identity headers of their version, so those must still come from the login alone.
-pub(super) fn keep_identity_headers(route: &mut IngressRoute, old: &IngressRoute) {
+pub fn keep_identity_headers(route: &mut IngressRoute, old: &IngressRoute) {
     let Some((new, old)) = route.options.forward_auth.as_mut().zip(old.options.forward_auth.as_ref()) else { return };
     let lost: Vec<_> = old.headers.iter().filter(|name| !new.headers.contains(name)).cloned().collect();
     new.headers.extend(lost);
@@ -151,34 +153,5 @@ pub(super) fn track(before: &Ingress, state: &mut State, stack: &StackName) {
         if protection != routed.protection {
             state.ingress.services.insert(key.clone(), RoutedService { protection, ..routed.clone() });
         }
-    }
-}
-
-/// Adds the former rules. `authenticator` finds the route that answers a `forward_auth`.
-pub(super) fn enforce(
-    state: &State,
-    document: &mut IngressDocument,
-    authenticator: impl Fn(&StackName, &IngressRoute) -> Option<usize>,
-) {
-    let protected = state.ingress.services.iter().filter_map(|(key, routed)| Some((key, routed.protection.as_ref()?)));
-    let all = protected.flat_map(|(key, kept)| kept.routes.iter().map(move |former| (key, &kept.tasks, former)));
-    all.clone()
-        .for_each(|(.., FormerRoute { route, .. })| _ = document.split_off(&route.host, &route.path, route.is_tcp()));
-    for (key, tasks, FormerRoute { route: former, users }) in all {
-        let mut own = document.routes.iter_mut().filter(|served| served.service.stack == key.stack);
-        let Some(served) = own.find(|served| served.route.has_same_address(former)) else { continue };
-        let mut route = with_lost_rules(&served.route, former);
-        if !has_login(&served.route) {
-            served.users = users.as_ref().and_then(|id| state.contents.get(id)).cloned();
-            served.authenticator = authenticator(&key.stack, &route);
-            // Its authentication service went with the rule, so requests wait for the new tasks.
-            if served.authenticator.is_none() && served.service == *key && route.options.forward_auth.take().is_some() {
-                served.excluded.extend(tasks);
-            }
-        }
-        served.route = route;
-    }
-    for served in &mut document.routes {
-        served.older.iter().for_each(|older| keep_identity_headers(&mut served.route, &older.route));
     }
 }

@@ -6,7 +6,8 @@ use stack_model::ingress::{ANY_HOST, IngressRoute, Replacement, serving_route};
 const MAX_HOPS: usize = 4;
 
 /// The host name, followed by any port or path that the redirect adds.
-pub(super) fn redirect_target(route: &IngressRoute) -> Option<&str> {
+#[must_use]
+pub fn redirect_target(route: &IngressRoute) -> Option<&str> {
     Some(route.redirect.as_ref()?.split_once("://")?.1.trim_end_matches('/'))
 }
 

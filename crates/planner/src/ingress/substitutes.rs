@@ -50,12 +50,15 @@ pub(super) fn track(before: &State, state: &mut State) {
         for route in old.routes.iter().filter(|route| matches!(route.tls, Tls::Secret { .. })) {
             former.extend(certificate(before, old, route).map(|pem| (route.host.clone(), FormerTls::Certificate(pem))));
         }
-        // A new name of the service may have come through its wildcard.
-        for route in old.routes.iter().chain(new.iter().flat_map(|(_, new)| &new.routes)) {
-            let is_plain = |served: &IngressRoute| {
-                old.routes.iter().all(|other| other.host != served.host || other.tls == Tls::None)
-            };
-            if serving_route(old.routes.iter(), &route.host, &route.path).is_some_and(is_plain) {
+    }
+    for (_, new) in before.ingress.services.diff(&state.ingress.services).map(sides) {
+        let Some((key, new)) = new else { continue };
+        // A new name may have come through a wildcard of the stack.
+        let old: Vec<_> = before.ingress.of_stack(&key.stack).flat_map(|(_, routed)| &routed.routes).collect();
+        let is_plain = |served: &IngressRoute| old.iter().all(|one| one.host != served.host || one.tls == Tls::None);
+        for route in &new.routes {
+            let own = old.iter().copied().find(|one| one.host == route.host);
+            if own.or_else(|| serving_route(old.iter().copied(), &route.host, &route.path)).is_some_and(is_plain) {
                 former.insert(route.host.clone(), FormerTls::Plain);
             }
         }
@@ -67,7 +70,7 @@ pub(super) fn track(before: &State, state: &mut State) {
     let names: BTreeSet<String> =
         waiting.flat_map(|(.., route)| [route.host.clone(), wildcard_of(&route.host)]).collect();
     let is_needed = |(host, tls): &(String, FormerTls)| {
-        names.contains(host) || (matches!(tls, FormerTls::Certificate(_)) && names.contains(&wildcard_of(host)))
+        names.contains(host) || (*tls != FormerTls::Plain && names.contains(&wildcard_of(host)))
     };
     state.ingress.former_tls = former.into_iter().filter(is_needed).collect();
 }

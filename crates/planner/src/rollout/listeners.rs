@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use stack_model::ingress::{AwaitedPort, IngressRoute};
 use stack_model::node::PROTOCOL_0_4;
 use stack_model::spec::Protocol;
-use stack_model::{NodeId, Task};
+use stack_model::{NodeId, ServiceSpec, Task};
 
 use super::policy;
 use crate::state::{Service, State};
@@ -46,8 +46,13 @@ pub(crate) fn awaited_ports(
 }
 
 fn new_targets(service: &Service) -> impl Iterator<Item = u16> {
-    let old = || service.rollout.stable().into_iter().flat_map(|stable| &stable.spec.ports);
-    let tcp = service.spec.ports.iter().filter(|new| new.protocol == Protocol::Tcp && new.published.is_some());
+    service.rollout.stable().into_iter().flat_map(|stable| changed_targets(&stable.spec, &service.spec))
+}
+
+/// The container ports that published TCP ports have moved to.
+pub fn changed_targets(old: &ServiceSpec, new: &ServiceSpec) -> impl Iterator<Item = u16> {
+    let old = || old.ports.iter();
+    let tcp = new.ports.iter().filter(|new| new.protocol == Protocol::Tcp && new.published.is_some());
     let kept = tcp.filter(move |new| old().any(|old| (old.published, old.protocol) == (new.published, new.protocol)));
     kept.map(|new| new.target).filter(move |target| old().all(|old| old.target != *target))
 }

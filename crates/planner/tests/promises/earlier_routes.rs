@@ -2,12 +2,13 @@
 
 use std::collections::BTreeSet;
 
+use stack_impact::ingress::document;
 use stack_model::ingress::{ForwardAuth, IngressRoute, Replacement, RouteProtocol};
 use stack_model::release::RolloutAction;
 use stack_model::spec::{FailureAction, RestartCondition};
 use stack_model::{Availability, Phase};
 use stack_planner::Command;
-use stack_planner::ingress::{IngressChange, document};
+use stack_planner::ingress::IngressChange;
 use stack_testkit::cluster::Cluster;
 use stack_testkit::specs::{Service, key, service, stack};
 

@@ -1,11 +1,12 @@
 //! Routes: who owns a host name, how every host reaches the tasks, and which certificates are ordered.
 
+use stack_impact::ingress::{document, document_for};
 use stack_impact::substitutes;
 use stack_model::ingress::{Challenge, ForwardAuth, IngressRoute, RouteProtocol, Tls};
 use stack_model::release::RolloutAction;
 use stack_model::{Availability, Content, ContentId, Phase, Readiness, SharedFile, StackSpec, Timestamp};
+use stack_planner::ingress::IngressChange;
 use stack_planner::ingress::certificates::{CertificateChange, CertificateRecord, Issued, Issuer, Work, schedule};
-use stack_planner::ingress::{IngressChange, document, document_for};
 use stack_planner::{Command, Rejected};
 use stack_testkit::cluster::{Cluster, node};
 use stack_testkit::specs::{service, stack, stack_name};
@@ -131,7 +132,7 @@ fn with_routes(routes: &[IngressRoute]) -> StackSpec {
     stack("app", [("web", service("web:1").with(|spec| spec.ingress = routes.to_vec()))])
 }
 
-fn issue(cluster: &mut Cluster, host: &str) {
+pub fn issue(cluster: &mut Cluster, host: &str) {
     let issued = Issued::new(Content(host.into()), (Timestamp(0), Timestamp(9 << 50)), None);
     let record = Box::new(CertificateRecord { issued: Some(issued), ..CertificateRecord::default() });
     cluster.must(Command::ChangeCertificate {
@@ -153,6 +154,8 @@ fn a_name_is_served_as_before_until_it_has_its_certificate() {
         Vec::from_iter(document.routes.iter().map(|one| format!("{} {}", one.route.tls.as_str(), pem(&one.route.host))))
     };
     assert_eq!(served(&cluster), ["acme *.a.test", "none -", "acme -"]);
+    let is_due = |now| substitutes::has_expired_certificate(&cluster.state, now, |_| None);
+    assert_eq!([cluster.state.time, Timestamp(u64::MAX)].map(is_due), [false, true], "the substitute expires");
     ["b.a.test", "a.plain.test"].into_iter().for_each(|host| issue(&mut cluster, host));
     assert_eq!(served(&cluster), ["acme b.a.test", "acme a.plain.test", "acme -"]);
     assert!(cluster.state.ingress.former_tls.is_empty());
@@ -252,6 +255,8 @@ fn a_name_is_passed_through_until_it_has_its_certificate() {
     assert!(!is_passed(&mut cluster, &restricted));
     let mut wildcard = deployed(1, with_routes(&[IngressRoute { host: "*.test".to_owned(), ..passed.clone() }]));
     assert!(is_passed(&mut wildcard, &terminated));
+    let mut exact = deployed(1, with_routes(std::slice::from_ref(&passed)));
+    assert!(is_passed(&mut exact, &IngressRoute::new("*.test", 80)));
     issue(&mut cluster, "a.test");
     assert!(!is_passed(&mut cluster, &terminated));
 }

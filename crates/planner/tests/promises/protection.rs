@@ -1,8 +1,8 @@
 //! An access rule that a release removes stays for the tasks that the release has not replaced.
 
+use stack_impact::ingress::document;
 use stack_model::ingress::{ForwardAuth, IngressRoute};
 use stack_model::{Phase, StackSpec};
-use stack_planner::ingress::document;
 use stack_testkit::cluster::Cluster;
 use stack_testkit::specs::{service, stack};
 

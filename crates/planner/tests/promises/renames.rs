@@ -1,5 +1,6 @@
 //! A renamed service serves until its successor can.
 
+use stack_impact::ingress::document;
 use stack_model::ingress::IngressRoute;
 use stack_model::lifecycle::{Dependency, DependencyCondition};
 use stack_model::release::ReleaseOutcome::{Failed, Succeeded};
@@ -7,7 +8,6 @@ use stack_model::release::RolloutAction;
 use stack_model::spec::{NetworkAttachment, VolumeSpec};
 use stack_model::{Availability, Phase, Readiness, StackSpec};
 use stack_planner::Command;
-use stack_planner::ingress::document;
 use stack_testkit::cluster::Cluster;
 use stack_testkit::specs::{Service, key, service, stack};
 
@@ -164,6 +164,27 @@ fn a_rename_ends_if_it_keeps_a_sidecar_or_turns_a_mesh_port_into_a_host_port() {
         cluster.deploy(new);
         cluster.settle_over_time();
         assert_eq!(outcomes(&cluster), [Succeeded, Succeeded]);
+    }
+}
+
+#[test]
+fn a_port_changes_its_mode_while_the_old_tasks_serve() {
+    let (mesh, host) =
+        (|| service("shop").replicas(3).publish(80, Some(8080)), || service("shop").global().publish_on_host(80, 8080));
+    for name in ["web", "site"] {
+        for (old, new) in [(host(), mesh()), (mesh(), host())] {
+            let mut cluster = deployed(3, stack("app", [("web", old)]));
+            let tasks = cluster.active("app/web");
+            cluster.deploy(stack("app", [(name, new)]));
+            for _ in 0..2 {
+                cluster.decide();
+                assert!(tasks.iter().all(|task| cluster.state.tasks.get(&task.id).unwrap().is_active()), "{name}");
+                cluster.pass(1000);
+            }
+            cluster.settle_over_time();
+            assert_eq!(cluster.spread(&format!("app/{name}")), [1, 1, 1]);
+            assert_eq!(outcomes(&cluster), [Succeeded, Succeeded]);
+        }
     }
 }
 

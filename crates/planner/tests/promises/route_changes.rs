@@ -4,12 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::prelude::*;
 use proptest::sample::select;
+use stack_impact::ingress::document;
 use stack_model::ingress::IngressRoute;
 use stack_model::release::RolloutAction;
 use stack_model::spec::RestartCondition;
 use stack_model::{Phase, StackSpec};
 use stack_planner::Command;
-use stack_planner::ingress::document;
 use stack_testkit::cluster::{Cluster, node};
 use stack_testkit::specs::{service, stack};
 

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 
+use stack_impact::ingress::document;
 use stack_model::StackSpec;
 use stack_model::ingress::{ForwardAuth, IngressRoute, RestoredRoutes, RouteProtocol, Tls, serving_route};
 use stack_model::release::RolloutAction;
 use stack_model::spec::RestartCondition;
-use stack_planner::ingress::document;
 use stack_testkit::cluster::Cluster;
 use stack_testkit::specs::{service, stack};
 
@@ -22,6 +22,7 @@ enum Kind {
     Passthrough,
     /// With a route for plain HTTP.
     Proxy,
+    Plain,
 }
 
 const KINDS: [Kind; 5] = [Kind::Https, Kind::Paths, Kind::Tcp, Kind::Passthrough, Kind::Proxy];
@@ -37,6 +38,7 @@ fn routes(host: &str, kind: Kind) -> Vec<IngressRoute> {
     match kind {
         Kind::Https => vec![https],
         Kind::Paths => vec![https, IngressRoute { path: "/api".to_owned(), allow, ..IngressRoute::new(host, 81) }],
+        Kind::Plain => vec![IngressRoute { tls: Tls::None, ..https }],
         Kind::Tcp => vec![tcp],
         Kind::Passthrough => vec![passthrough],
         Kind::Proxy => vec![passthrough, IngressRoute { tls: Tls::None, ..https }],
@@ -164,40 +166,80 @@ fn a_restore_compares_both_routes_of_a_name() {
     }
 }
 
-fn with_old_proxy() -> Cluster {
-    deployed(1, StackSpec { name: "old".parse().unwrap(), ..spec(&[("proxy", 1, "*", Kind::Proxy)]) })
+fn with_wildcard(host: &'static str, kind: Kind) -> Cluster {
+    deployed(1, StackSpec { name: "old".parse().unwrap(), ..spec(&[("proxy", 1, host, kind)]) })
+}
+
+fn server(cluster: &Cluster, host: &str) -> String {
+    document(&cluster.state).serving(host, "/").unwrap().service.to_string()
 }
 
 #[test]
-fn the_old_proxy_gets_neither_a_login_nor_the_new_name_of_a_site_that_has_moved() {
-    let server = |cluster: &Cluster, host| document(&cluster.state).serving(host, "/").unwrap().service.to_string();
-    let mut cluster = with_old_proxy();
-    let mut sites = spec(&[("a", 1, "x.test", Kind::Https), ("login", 1, "login.test", Kind::Https)]);
+fn a_site_moves_with_its_login_and_then_serves_its_new_names_itself() {
+    let mut sites = spec(
+        &[("a", "x.test"), ("b", "other.test"), ("login", "login.test")]
+            .map(|(name, host)| (name, 1, host, Kind::Https)),
+    );
     let auth = ForwardAuth { service: "login".to_owned(), ..ForwardAuth::default() };
     sites.services.values_mut().next().unwrap().ingress[0].options.forward_auth = Some(auth);
-    cluster.deploy(sites);
-    assert_eq!(["x.test", "login.test"].map(|host| server(&cluster, host)), ["old/proxy", "app/login"]);
-    cluster.settle_over_time();
-    cluster.deploy(spec(&[("a", 2, "y.test", Kind::Https)]));
-    assert_eq!(server(&cluster, "y.test"), "app/a");
+    for (broken, servers) in [("login", ["old/proxy", "app/b"]), ("b", ["app/a", "old/proxy"])] {
+        let mut cluster = with_wildcard("*", Kind::Proxy);
+        cluster.deploy(sites.clone());
+        settle_with_broken(&mut cluster, broken);
+        assert_eq!(["x.test", "other.test"].map(|host| server(&cluster, host)), servers,);
+        let routes = document(&cluster.state).routes;
+        let logins = routes.iter().filter_map(|served| served.authenticator);
+        assert!(logins.map(|index| &routes[index].route.host).eq((broken == "b").then_some("login.test")));
+        cluster.deploy(spec(&[("a", 1, "x.test", Kind::Https)]));
+        cluster.settle_over_time();
+        cluster.deploy(spec(&[("a", 2, "y.test", Kind::Https), ("a", 2, "z.test", Kind::Passthrough)]));
+        assert_eq!(["y.test", "z.test"].map(|host| server(&cluster, host)), ["app/a", "old/proxy"]);
+    }
 }
 
 #[test]
-fn a_site_stays_with_the_proxy_of_another_stack_until_it_can_be_served() {
-    for kind in KINDS {
-        let mut cluster = with_old_proxy();
-        let reached = |cluster: &Cluster| Vec::from_iter(visit(cluster, "/").into_iter().map(|one| one.0));
-        let before = reached(&cluster);
-        cluster.deploy(spec(&[("a", 1, "x.test", kind)]));
-        assert_eq!(reached(&cluster), before, "{kind:?}");
-        assert!(document(&cluster.state).routes.iter().all(|served| served.route.allow.is_empty()), "{kind:?}");
-        settle_with_broken(&mut cluster, "a");
-        assert_eq!(reached(&cluster), before, "{kind:?}");
-        let good = spec(&[("a", 2, "x.test", kind)]);
+fn a_site_stays_with_the_wildcard_of_another_stack_until_it_can_be_served() {
+    let kinds = || KINDS.into_iter().chain([Kind::Plain]);
+    let wildcards = kinds().map(|kind| ("*.test", kind)).chain([("*", Kind::Proxy), ("*", Kind::Plain)]);
+    for (wildcard, kind) in wildcards.flat_map(|wildcard| kinds().map(move |kind| (wildcard, kind))) {
+        let mut cluster = with_wildcard(wildcard.0, wildcard.1);
+        let before = document(&cluster.state).routes;
+        for version in [1, 2] {
+            cluster.deploy(spec(&[("a", version, "x.test", kind)]));
+            assert_eq!(document(&cluster.state).routes, before, "{wildcard:?} {kind:?}");
+            settle_with_broken(&mut cluster, "a");
+            assert_eq!(document(&cluster.state).routes, before, "{wildcard:?} {kind:?}");
+        }
+        let good = spec(&[("a", 3, "x.test", kind)]);
         cluster.deploy(good.clone());
         cluster.settle_over_time();
-        assert_eq!(reached(&cluster), reached(&deployed(1, good)), "{kind:?}");
+        let after = [document(&deployed(1, good).state).routes, before].concat();
+        assert_eq!(document(&cluster.state).routes, after, "{wildcard:?} {kind:?}");
     }
+}
+
+#[test]
+fn a_site_that_cannot_be_served_does_not_fall_to_a_new_wildcard_of_its_own_stack() {
+    let mut cluster = with_wildcard("*", Kind::Proxy);
+    cluster.deploy(spec(&[("a", 1, "x.test", Kind::Paths), ("b", 1, "*.test", Kind::Https)]));
+    assert_eq!(server(&cluster, "x.test"), "old/proxy");
+    settle_with_broken(&mut cluster, "a");
+    assert_eq!(server(&cluster, "x.test"), "app/a");
+}
+
+#[test]
+fn a_site_stays_with_a_plain_wildcard_until_it_has_a_certificate() {
+    let mut cluster = with_wildcard("*", Kind::Plain);
+    cluster.deploy(spec(&[("a", 1, "x.test", Kind::Https)]));
+    cluster.settle_over_time();
+    let server = |cluster: &Cluster| {
+        let mut document = document(&cluster.state);
+        stack_impact::substitutes::fill(&cluster.state, &mut document, cluster.state.time, |_| None);
+        document.serving("x.test", "/").unwrap().service.to_string()
+    };
+    assert_eq!(server(&cluster), "old/proxy");
+    crate::ingress::issue(&mut cluster, "x.test");
+    assert_eq!(server(&cluster), "app/a");
 }
 
 #[test]

@@ -1,10 +1,10 @@
 //! Updates of the secrets of routes that meet another release.
 
+use stack_impact::ingress::document;
 use stack_model::ingress::IngressRoute;
 use stack_model::release::RolloutAction;
 use stack_model::{Content, ContentId, FileKind, Phase, SharedFile, StackSpec};
 use stack_planner::Command;
-use stack_planner::ingress::document;
 use stack_planner::release::ReleaseOptions;
 use stack_testkit::cluster::Cluster;
 use stack_testkit::specs::{service, stack};

@@ -22,6 +22,10 @@ pub enum Event {
     WrongProtocol,
     /// A public and a private service of another stack swap their roles, and are rolled back.
     Swap,
+    /// A slow service takes a name from the wildcard of another stack.
+    MoveSite,
+    /// Replicas in the routing mesh become a global service with a host port, and are rolled back.
+    PortMode,
     /// The private service gets new addresses this many times.
     Churn(usize),
     Drain(usize),
@@ -32,14 +36,21 @@ pub enum Event {
 
 pub fn generate(seed: u64) -> Vec<Incident> {
     let mut random = Random(seed);
-    let event = |_| match random.below(12) {
+    let event = |_| match random.below(13) {
         0..=2 => Event::Release(1 + random.below(3)),
         3..=4 => Event::Churn(1 + random.below(5)),
         5 => Event::Drain(1 + random.below(4)),
         6..=8 => {
             Event::Fail(1 + random.below(4), random.pick(&[Failure::PowerCut, Failure::DeadDaemon, Failure::Partition]))
         }
-        _ => random.pick(&[Event::WrongPort, Event::WrongProtocol, Event::Swap, Event::Recover]),
+        _ => random.pick(&[
+            Event::WrongPort,
+            Event::WrongProtocol,
+            Event::Swap,
+            Event::MoveSite,
+            Event::PortMode,
+            Event::Recover,
+        ]),
     };
     (0..10).map(event).map(Incident::Traffic).collect()
 }

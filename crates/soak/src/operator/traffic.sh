@@ -57,6 +57,30 @@ watching_roles() {
     done
     wait $!
 }
+# release_slow STACK PORT KEYS: a service that responds like `one`, and listens only after three seconds.
+release_slow() {
+    echo "services: {web: {$box, command: [sh, -c, 'sleep 3; echo one >/index.html; exec busybox httpd -f -p $2 -h /'], $3,
+    healthcheck: {test: [CMD, busybox, wget, -qO-, 'http://127.0.0.1:$2/'], start_period: 1m, start_interval: 1s}}}" >"$1.yml"
+    stack deploy -n "$1" "$1.yml" --stable 0s
+}
+# release_port MODE DEPLOY
+release_port() { release_slow port 80 "ports: [{target: 80, published: 8003, mode: $1}], deploy: {$2}"; }
+move_site() {
+    local port=$((1000 + RANDOM))
+    release_slow old 80 "x-stack-ingress: [{host: '*.moved.test', port: 80, tls: none}]" &&
+        watching "s$port.moved.test" 80 release_slow new "$port" "x-stack-ingress: [{host: s$port.moved.test, port: $port, tls: none, hold: 2s}]"
+}
+# watching NAME PORT COMMAND...: meanwhile, each host without an excuse must respond like `one`.
+watching() {
+    local host address
+    "${@:3}" &
+    while kill -0 $! 2>/dev/null && sleep 0.2; do
+        grep -v "^$(cat "$WORK/traffic/excused") " "$WORK/traffic/hosts" | while read -r host address; do
+            echo "$host $1:$2 one none none $(curl -sSf --noproxy '*' -m 10 -H "Host: $1" "http://$address:$2/" 2>&1)"
+        done >>"$WORK/traffic/log"
+    done
+    wait $!
+}
 has_healed() { has_left "$1" && stack services --format json | jq -e 'all(.converged)' >/dev/null; }
 
 # Each host without an excuse answers in each way, for both services.

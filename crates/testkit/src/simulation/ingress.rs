@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use stack_impact::ingress::document;
 use stack_model::Task;
 use stack_model::ingress::{IngressDocument, IngressRoute, RouteProtocol};
-use stack_planner::ingress::document;
 use stack_planner::{State, is_current};
 
 /// The route of a version. Its options follow from the version, so that they take no dice.

@@ -388,3 +388,27 @@ fn the_old_task_serves_until_the_new_one_listens() {
     assert_eq!(curl(&cluster, "node1", &["http://shop.test/"]), "2");
     cluster.down();
 }
+
+#[test]
+fn a_published_port_changes_its_mode_beside_the_old_task_and_a_dead_target_fails() {
+    let cluster = cluster(1, 1, &[]);
+    let file = |version, deploy, port: &str| shop(version, deploy, &[], &format!("    ports: [{port}]\n"));
+    deploy_ok(&cluster, &file("1", "{mode: global}", "{target: 8080, published: 8300, mode: host}"));
+    let mesh = file("2", "{update_config: {order: start-first, monitor: 1s}}", "'8300:8080'");
+    let unready = mesh.clone() + "    healthcheck: {test: [CMD, 'false'], start_period: 1h}";
+    cluster.stack_ok(&["deploy", &cluster.file("shop.yml", &unready), "--detach"]);
+    cluster.wait("both tasks", || {
+        let tasks = cluster.json(&["ps", "shop"]).to_string();
+        (tasks.matches(r#""state":"running"#).count() == 2).then_some(()).ok_or(tasks)
+    });
+    let serves = |version| {
+        Some(curl(&cluster, "node1", &["http://shop.test:8300/"])).filter(|page| page != version).map_or(Ok(()), Err)
+    };
+    cluster.wait("the old version", || serves("1"));
+    deploy_ok(&cluster, &mesh);
+    cluster.wait("the new version", || serves("2"));
+
+    let (code, output) = deploy(&cluster, &file("2", "{update_config: {order: stop-first}}", "'8300:81'"));
+    assert!(code == 4 && output.contains("its new target shop/web:81"), "{output}");
+    cluster.down();
+}

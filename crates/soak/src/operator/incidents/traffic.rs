@@ -17,6 +17,12 @@ impl OnCall<'_> {
                 self.check("4-release", "watching_roles release_roles b a")?;
                 self.check("4-release", "watching_roles stack rollback roles")?;
             }
+            Event::MoveSite => self.check("4-release", "move_site")?,
+            Event::PortMode => {
+                self.check("4-release", "release_port ingress 'replicas: 2' && sleep 1")?;
+                self.check("4-release", "watching any 8003 release_port host 'mode: global'")?;
+                self.check("4-release", "watching any 8003 stack rollback port")?;
+            }
             Event::Churn(times) => {
                 (0..times).try_for_each(|_| self.check("4-release", "stack restart shop/private"))?
             }
