@@ -105,6 +105,9 @@ fn apply(route: &mut Draft, label: &str, value: &str) -> Option<()> {
         ["header", name] if !name.starts_with(['+', '?', '>']) && !value.contains('{') && *name != "defer" => {
             route.nested("response_headers")[name.trim_start_matches('-')] = value.trim_matches(['"', '`']).into();
         }
+        ["header"] if value.starts_with('-') && !value.contains([' ', '*']) => {
+            route.nested("response_headers")[value.trim_start_matches('-')] = "".into();
+        }
         ["request_body", "max_size"] => route.set("max_body_size", value),
         ["basicauth" | "basic_auth" | "header"] if ["", "*", "/*"].contains(&value) => {}
         ["basicauth" | "basic_auth", _] => {

@@ -89,6 +89,7 @@ fn a_difference_in_meaning_is_named() {
         ("labels: {caddy: b.test, caddy.redir: 'https://a.test{uri}'}", "untranslated: b: the label caddy.redir"),
         ("labels: {caddy: b.test, caddy.redir: 'https://a.test{uri} permanent'}", "https://a.test"),
         ("labels: {caddy: a.test, caddy.reverse_proxy: '/b/* {{upstreams}}'}", "note: `compress` applies to single"),
+        ("labels: {caddy: b.test, caddy.reverse_proxy: '{{upstreams}}', caddy.header: -Server}", "response_headers"),
         ("environment: {VIRTUAL_HOST: '*.b.test'}", "note: `*.b.test` matches one label"),
         (
             "labels: {traefik.http.routers.b.rule: Host(`b.test`), traefik.http.routers.b.middlewares: cut, \
