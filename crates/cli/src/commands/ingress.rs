@@ -126,7 +126,7 @@ pub(super) async fn wait(
 }
 
 /// Pure. Why hosts that are up, or those that are down, do not serve the current routes.
-fn proxy_problems(view: &IngressView, down: bool) -> Vec<String> {
+pub(super) fn proxy_problems(view: &IngressView, down: bool) -> Vec<String> {
     let problems = view.proxies.iter().filter(|proxy| proxy.down == down).filter_map(|proxy| {
         let is_behind = !proxy.status.is_settled(view.generation);
         let problem =

@@ -10,7 +10,9 @@ use stack_model::Timestamp;
 use stack_model::ingress::{ANY_HOST, IngressRoute, Tls, serving_route, serving_route_as, wildcard_of};
 use stack_model::report::LISTEN_TIMEOUT;
 
-use super::ingress::{APPLY_TIMEOUT, closed_addresses, fetch, require_proxies, target, wait, warn_about_proxies};
+use super::ingress::{
+    APPLY_TIMEOUT, closed_addresses, fetch, proxy_problems, require_proxies, target, wait, warn_about_proxies,
+};
 use crate::failure::{ExitCode, Failure};
 use crate::output;
 use crate::request::QUICK;
@@ -24,6 +26,8 @@ pub struct RouteReport {
     routes: Vec<RouteView>,
     /// The addresses that a restore has closed.
     closed: BTreeSet<String>,
+    /// The warnings about hosts that are down.
+    stale_proxies: Vec<String>,
 }
 
 impl RouteReport {
@@ -33,7 +37,7 @@ impl RouteReport {
         let Ok(Ok(view)) = view else { return Self::default() };
         let closed =
             closed_addresses(&view).filter(|(owner, _)| owner.as_str() == stack).map(|(_, address)| address.clone());
-        Self { closed: closed.collect(), routes: view.routes }
+        Self { closed: closed.collect(), stale_proxies: proxy_problems(&view, true), routes: view.routes }
     }
 
     pub const fn had_routes(&self) -> bool {
@@ -71,6 +75,7 @@ impl RouteReport {
 
     pub async fn warn_after_removal(&self, client: &Client) {
         self.warn_of_shadowed(client, &[]).await;
+        self.stale_proxies.iter().for_each(|warning| output::warning(warning));
     }
 
     /// [`Self::finish`] for a command that has no stack file to tell whether there are routes.
@@ -124,6 +129,8 @@ impl RouteReport {
             return require_proxies(&view);
         }
         warn_about_proxies(&view);
+        // The view of a stack without routes has no proxies.
+        self.stale_proxies.iter().filter(|_| view.routes.is_empty()).for_each(|warning| output::warning(warning));
         Ok(())
     }
 }

@@ -260,6 +260,8 @@ fn a_change_that_breaks_or_opens_a_route_is_not_silent() {
         output.contains("the proxy on node2: the node is down") && output.contains("/admin no longer has `allow`"),
         "{output}"
     );
+    let output = text(&cluster.stack(&["rm", "shop", "--detach"]));
+    assert!(output.contains("the proxy on node2: the node is down"), "{output}");
     cluster.down();
 }
 
