@@ -82,8 +82,9 @@ impl IngressDocument {
                 let old = previous.serving_as(&route.host, &route.path, route.is_tcp());
                 let was_in_maintenance =
                     previous.maintenance.contains_key(&route.host) && !self.maintenance.contains_key(&route.host);
-                let stack =
-                    if restored.closed.contains_key(&service.stack) { &service.stack } else { &new.service.stack };
+                // The stack of a wildcard knows nothing of the rules of a name that had left it.
+                let is_owner = restored.closed.contains_key(&service.stack) || new.route.host != route.host;
+                let stack = if is_owner { &service.stack } else { &new.service.stack };
                 if was_in_maintenance || old.is_none_or(|old| new.target() != old.target() || new.admits_more_than(old))
                 {
                     restored.close(stack, address);

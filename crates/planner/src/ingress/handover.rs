@@ -166,13 +166,14 @@ fn handover(
         && (since == state.revision || stable::is_unproven(state, key) != Some(true));
     // The service of a backup may have lost the route long ago, and has had no request since the restore.
     let reopens = before.is_closed(&key.stack, route) && !state.ingress.is_closed(&key.stack, route);
-    let kept = predecessor.filter(|_| !reopens).and_then(|mut predecessor| {
+    let kept = predecessor.and_then(|mut predecessor| {
         if predecessor.service.stack != key.stack {
-            let can_serve =
+            let is_served =
                 is_ready && !service.rollout.has_canaries() && !foreign_wildcards::awaits_login(state, key, route);
-            return (!is_idle && !can_serve).then(|| (predecessor, state.tasks_of(key).filter(is_unfit).collect()));
+            let is_done = is_served || (is_idle && route.port.is_none());
+            return (!is_done).then(|| (predecessor, state.tasks_of(key).filter(is_unfit).collect()));
         }
-        let old = state.services.get(&predecessor.service)?;
+        let old = state.services.get(&predecessor.service).filter(|_| !reopens)?;
         let (had_route, later) = predecessor.follow(state, old, since);
         // A removed path may have become another one of its service.
         let is_ready = is_ready

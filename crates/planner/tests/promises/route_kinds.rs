@@ -7,7 +7,8 @@ use stack_model::StackSpec;
 use stack_model::ingress::{ForwardAuth, IngressRoute, RestoredRoutes, RouteProtocol, Tls, serving_route};
 use stack_model::release::RolloutAction;
 use stack_model::spec::RestartCondition;
-use stack_testkit::cluster::Cluster;
+use stack_planner::apply::recovery::recover_without_controllers;
+use stack_testkit::cluster::{Cluster, node};
 use stack_testkit::specs::{service, stack};
 
 use crate::releases::{control, deployed};
@@ -248,4 +249,27 @@ fn a_wildcard_does_not_lead_to_the_port_of_another_kind_of_route() {
     let task = cluster.active("app/a")[0].id;
     cluster.deploy(spec(&[("a", 2, "*.test", Kind::Passthrough)]));
     assert_eq!(document(&cluster.state).serving("y.test", "/").unwrap().port_of(task), Some(443));
+}
+
+#[test]
+fn a_site_without_replicas_stays_with_the_wildcard_also_through_a_restore() {
+    let (mut cluster, mut site) = (with_wildcard("*", Kind::Proxy), spec(&[("a", 1, "x.test", Kind::Https)]));
+    site.services.values_mut().for_each(|one| one.mode = service("a").replicas(0).spec().mode);
+    cluster.deploy(site.clone());
+    cluster.settle_over_time();
+    let now = cluster.state.time;
+    recover_without_controllers(&mut cluster.state, now, Some((node(1), 9)));
+    cluster.deploy(site);
+    assert_eq!(server(&cluster, "x.test"), "old/proxy");
+}
+
+#[test]
+fn a_name_that_left_a_wildcard_after_the_backup_is_closed_for_its_own_stack() {
+    let mut cluster = with_wildcard("*.test", Kind::Https);
+    let mut backup = document(&cluster.state);
+    cluster.deploy(spec(&[("a", 1, "x.test", Kind::Paths)]));
+    cluster.settle_over_time();
+    backup.restored = Some(RestoredRoutes { since: u64::MAX, ..RestoredRoutes::default() });
+    backup.keep_protection(&document(&cluster.state));
+    assert!(backup.restored.unwrap().closed.keys().map(ToString::to_string).eq(["app"]));
 }
