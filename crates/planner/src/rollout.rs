@@ -22,7 +22,7 @@ pub mod verdict;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use stack_model::node::PROTOCOL_0_2;
+use stack_model::node::{PROTOCOL_0_2, PROTOCOL_0_4};
 use stack_model::spec::{FailureAction, ServiceMode, UpdateOrder, UpdatePolicy};
 use stack_model::{
     Availability, DesiredState, Milliseconds, NodeId, Phase, Readiness, ServiceKey, Slot, Task, TaskId, Timestamp,
@@ -173,7 +173,7 @@ fn policy(service: &Service) -> &UpdatePolicy {
 pub(crate) fn starts_first(state: &State, service: &Service, old: &Task) -> bool {
     let leaves_node = || !state.is_up(old.node) || is_on_drained_node(state, old);
     // The new container takes over the anonymous volumes of the old one.
-    allows_two(service)
+    allows_two(state, service, old)
         && !volumes::excludes_overlap(state, service)
         && (leaves_node() || !volumes::is_sole_writer(state, service, old))
         && !volumes::has_anonymous(state, old)
@@ -189,9 +189,10 @@ pub(crate) fn can_overlap(state: &State, key: &ServiceKey, service: &Service, ol
 }
 
 /// Whether `apply` accepts a second task in a slot. Must match the decision of older controllers.
-pub(crate) fn allows_two(service: &Service) -> bool {
+pub(crate) fn allows_two(state: &State, service: &Service, old: &Task) -> bool {
+    let leaves_mesh = || ports::are_in_mesh(&old.spec.ports) && state.controllers_support(PROTOCOL_0_4);
     !service.spec.mode.is_job()
-        && ports::may_start_first(&service.spec)
+        && (ports::may_start_first(&service.spec) || leaves_mesh())
         && policy(service).order == UpdateOrder::StartFirst
 }
 
@@ -695,9 +696,11 @@ fn take_turns<'a>(
     // Replace tasks that are not ready first, since that costs no availability, and then those that a drain waits for.
     candidates.sort_by_key(|Candidate { task, .. }| (task.status.ready, !is_on_drained_node(state, task), task.slot));
     // `start-first` asks for no downtime, also where the storage makes the old task stop first.
-    let stops_first = |Candidate { task, .. }: &Candidate<'_>| task.status.ready && !starts_first(state, service, task);
+    let stops_first = |Candidate { task, .. }: &Candidate<'_>| {
+        task.status.ready && allows_two(state, service, task) && !starts_first(state, service, task)
+    };
     let parallelism = match service.spec.mode.slots() {
-        Some(slots @ 2..) if allows_two(service) && candidates.iter().any(stops_first) => {
+        Some(slots @ 2..) if candidates.iter().any(stops_first) => {
             Some(policy.parallelism).filter(|count| (1..slots).contains(count)).unwrap_or(slots - 1)
         }
         _ => policy.parallelism,

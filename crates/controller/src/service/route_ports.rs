@@ -102,11 +102,15 @@ async fn all_refuse(context: &Context, tasks: Vec<(&Node, TaskProbe)>) -> bool {
     join_all(probes).await.into_iter().flatten().max() == Some(false)
 }
 
-/// Pure. The probes for each target that the last update of a service gave to a published port.
+/// Pure. The probes for each target that the last change of the stack, or of a service, gave to a published port.
 fn published_targets<'a>(state: &'a State, stack: &StackName) -> BTreeMap<String, Vec<(&'a Node, TaskProbe)>> {
     let mut targets = BTreeMap::new();
+    let before =
+        state.stacks.get(stack).and_then(|stack| stack.versions.iter().rev().find_map(|one| one.spec.as_ref()));
     for (key, service) in state.services_of(stack).filter(|(_, service)| !service.removing) {
-        for port in service.previous.iter().flat_map(|old| listeners::changed_targets(&old.spec, &service.spec)) {
+        let own = service.previous.iter().map(|old| &*old.spec);
+        let former = own.chain(before.iter().flat_map(|spec| spec.services.values()));
+        for port in former.flat_map(|old| listeners::changed_targets(old, &service.spec)) {
             let serves = |task: &&Task| task.is_active() && task.status.ready && is_current(service, task);
             let endpoints = state.tasks_of(key).filter(serves).filter_map(|task| endpoint(state, task, port));
             let probes = endpoints.map(|(node, address)| (node, TaskProbe { address, protocol: None, ca: None }));

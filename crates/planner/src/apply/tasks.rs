@@ -353,7 +353,8 @@ fn start_task(state: &mut State, start: NewTask, instead_of: Option<TaskId>, loa
         .collect();
     let is_leaving = |task: &&Task| schedule::is_on_drained_node(state, task) || current.moves.contains_key(&task.id);
     let is_surge = start.surge && in_slot.iter().any(is_leaving);
-    let overlaps = is_surge || rollout::allows_two(service) || rollout::allows_two(current);
+    let allows_two = |old: &&Task| rollout::allows_two(state, service, old) || rollout::allows_two(state, current, old);
+    let overlaps = is_surge || in_slot.iter().all(allows_two);
     let allowed = usize::from(start.held || (overlaps && (stable.is_some() || !current.rollout.has_canaries())));
     if in_slot.len() > allowed {
         return false;

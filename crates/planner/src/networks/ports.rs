@@ -97,7 +97,11 @@ pub(crate) fn fill(
 
 /// Whether a new task can start before the slot's old task stops. Two tasks cannot own the same host port.
 pub(crate) fn may_start_first(service: &ServiceSpec) -> bool {
-    !service.ports.iter().any(|port| port.mode == PublishMode::Host)
+    are_in_mesh(&service.ports)
+}
+
+pub(crate) fn are_in_mesh(ports: &[PublishedPort]) -> bool {
+    ports.iter().all(|port| port.mode == PublishMode::Ingress)
 }
 
 /// Whether the service's update or rollback starts a new task before the slot's old task stops.

@@ -1,5 +1,5 @@
 //! Pure. While another task serves a route, a new task is ready only once it accepts connections on the route's port.
-//! The same holds for a published port that gets another target.
+//! The same holds for a published port that gets another target, also in another service.
 
 use std::collections::BTreeSet;
 
@@ -27,7 +27,13 @@ pub(crate) fn awaited_ports(
     let batch = usize::try_from(policy(service).parallelism).ok().filter(|batch| *batch > 0).unwrap_or(usize::MAX);
     let stops_first = stopped.is_some_and(|task| serves(&task));
     let is_served = state.tasks_of(key).filter(serves).nth(if stops_first { batch } else { 0 }).is_some();
-    let targets = new_targets(service).filter(|_| is_served).map(|port| AwaitedPort { port, protocol: None });
+    let givers =
+        state.services_of(&key.stack).take_while(|_| !service.spec.ports.is_empty()).filter_map(|(other, giver)| {
+            let old = giver.rollout.stable().map(|stable| &stable.spec).or(giver.removing.then_some(&giver.spec))?;
+            (if other == key { is_served } else { state.tasks_of(other).any(|task| serves(&task)) }).then_some(old)
+        });
+    let targets =
+        givers.flat_map(|old| changed_targets(old, &service.spec)).map(|port| AwaitedPort { port, protocol: None });
     let Some(routed) = state.ingress.services.get(key) else { return targets.collect() };
     let routes = routed.routes.iter().filter(|route| {
         let giver = routed.predecessor(route).map(|old| &old.service).filter(|giver| *giver != key);
@@ -45,10 +51,6 @@ pub(crate) fn awaited_ports(
         .collect()
 }
 
-fn new_targets(service: &Service) -> impl Iterator<Item = u16> {
-    service.rollout.stable().into_iter().flat_map(|stable| changed_targets(&stable.spec, &service.spec))
-}
-
 /// The container ports that published TCP ports have moved to.
 pub fn changed_targets(old: &ServiceSpec, new: &ServiceSpec) -> impl Iterator<Item = u16> {
     let old = || old.ports.iter();
@@ -63,7 +65,7 @@ pub(crate) fn awaits_former_port(state: &State, service: &Service, task: &Task) 
     let is_former = |awaited: &AwaitedPort| {
         let mut routes = service.spec.ingress.iter().filter(|route| route.port == Some(awaited.port));
         !routes.any(|route| awaited.protocol.is_none() || awaited.protocol == protocol(route))
-            && (awaited.protocol.is_some() || new_targets(service).all(|target| target != awaited.port))
+            && (awaited.protocol.is_some() || service.spec.ports.iter().all(|port| port.target != awaited.port))
     };
     !task.status.ready && task.was_ready_for.is_none() && task.awaited_ports.iter().any(is_former)
 }

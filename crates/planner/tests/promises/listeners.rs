@@ -154,3 +154,25 @@ fn the_new_target_of_a_published_port_is_awaited() {
         );
     }
 }
+
+#[test]
+fn a_new_target_is_also_awaited_in_another_service_and_in_host_mode() {
+    let web = || service("web").start_first();
+    let moved = || web().publish(99, Some(8080));
+    for (name, new) in [
+        ("app/site", stack("app", [("site", moved())])),
+        ("app/site", stack("app", [("site", moved()), ("web", web())])),
+        ("app/web", stack("app", [("web", web().publish_on_host(99, 8080))])),
+    ] {
+        let mut cluster = deployed(1, stack("app", [("web", web().publish(80, Some(8080)))]));
+        let old = cluster.active("app/web").remove(0).id;
+        cluster.deploy(new);
+        cluster.decide();
+        let task = cluster.active(name).into_iter().max_by_key(|task| task.revision).unwrap();
+        assert_eq!(ports(&task), [99]);
+        cluster.say(task.id, |status| (status.phase, status.listen_timed_out) = (Phase::Running, true));
+        cluster.decide();
+        assert!(cluster.active("app/web").iter().any(|task| task.id == old));
+        assert_eq!(crate::releases::outcomes(&cluster).pop(), Some(stack_model::release::ReleaseOutcome::Failed));
+    }
+}
