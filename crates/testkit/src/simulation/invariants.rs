@@ -573,8 +573,8 @@ fn fits(node: &Node, here: &[&Task], key: &stack_model::ServiceKey, service: &Se
         here.iter().all(|task| {
             task.spec.ports.iter().all(|taken| {
                 let shared = task.service.stack == key.stack
-                    && port.mode == PublishMode::Ingress
-                    && taken.mode == PublishMode::Ingress;
+                    && [port.mode, taken.mode].contains(&PublishMode::Ingress)
+                    && (port.mode == taken.mode || node.description.protocol >= stack_model::node::PROTOCOL_0_4);
                 shared || port.published != taken.published || port.protocol != taken.protocol
             })
         })
