@@ -146,6 +146,7 @@ fn execute(state: &mut State, entry: Entry, command: Command) -> Result<Applied,
             standalone::admit(state, &service, node, &container).map(|()| changed(state))
         }
         Command::UpdateFile { kind, name, id, content } => update_file(state, (kind, &name), id, content, &entry),
+        Command::RemoveStack { stack } if state.lost_stacks().any(|lost| *lost == stack) => Ok(changed(state)),
         Command::RemoveStack { stack } => {
             check_unlocked(state, &stack)?;
             remove_stack(state, &stack, entry.request.as_ref())

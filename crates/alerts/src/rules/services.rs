@@ -6,7 +6,9 @@ use stack_model::alert::{AlertKind, OOM_WINDOW, Severity};
 use stack_model::job::RunOutcome;
 use stack_model::release::ReleaseOutcome;
 use stack_model::spec::RestartCondition;
-use stack_model::{DesiredState, Exit, Health, Milliseconds, Phase, ServiceKey, ServiceName, Slot, Task, Timestamp};
+use stack_model::{
+    DesiredState, Exit, Health, Milliseconds, Phase, ServiceKey, ServiceName, Slot, StackName, Task, Timestamp,
+};
 use stack_planner::names::{because, located};
 use stack_planner::rollout::{stable, verdict};
 use stack_planner::volumes::reconciliation::check_replaceable;
@@ -52,7 +54,15 @@ pub(super) fn find(state: &State, now: Timestamp) -> Vec<Finding> {
         let dependencies = service.spec.depends_on.keys().filter(|name| !is_oom && subject.waits_for(name));
         Some(finding.caused_by(dependencies.map(|name| service_key(&subject.sibling(name)))))
     });
-    findings.collect()
+    findings.chain(state.lost_stacks().map(|stack| lost_stack(state, stack))).collect()
+}
+
+fn lost_stack(state: &State, stack: &StackName) -> Finding {
+    let closed: Vec<&str> = state.ingress.closed(stack).map(String::as_str).collect();
+    let summary = format!("{stack} is closed at {}: the restored backup lacks this stack", closed.join(", "));
+    let hint = format!("deploy its current stack file, or give up its names with `stack rm {stack}`");
+    let finding = Finding::new(format!("routes:{stack}"), AlertKind::MissingReplicas, stack.as_str(), summary, hint);
+    finding.of_stack(Some(stack)).critical_if(true)
 }
 
 /// Whether clients expect a service to keep running, so that even a successful exit is a problem.

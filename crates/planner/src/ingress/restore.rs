@@ -9,6 +9,15 @@ use stack_model::release::ReleaseKind;
 
 use super::Ingress;
 use crate::command::Command;
+use crate::state::State;
+
+impl State {
+    /// The stacks of which a restore has left nothing but closed addresses.
+    pub fn lost_stacks(&self) -> impl Iterator<Item = &StackName> {
+        let all = self.ingress.restored.iter().flat_map(|restored| &restored.closed);
+        all.filter(|(stack, closed)| !closed.is_empty() && !self.stacks.contains_key(*stack)).map(|(stack, _)| stack)
+    }
+}
 
 impl Ingress {
     pub(crate) fn restore(&mut self, revision: u64, can_close: bool) {

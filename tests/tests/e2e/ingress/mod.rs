@@ -300,12 +300,15 @@ fn a_restore_names_the_site_that_its_backup_lacks() {
     cluster.stack_ok(&["cluster", "backup", &backup, "--passphrase-file", &passphrase, "--images"]);
     let file = shop("1", ON_NODE2, &["{host: shop.test, port: 8080, tls: none}"], "");
     deploy_ok(&cluster, &file);
+    deploy_ok(&cluster, &file.replace("shop", "lost").replace("node2", "node1"));
     crate::inventory::rebuild(&cluster, "node1");
     crate::commands::on_ok(&cluster, "node1", &["cluster", "restore", &backup, "--passphrase-file", &passphrase]);
     let status = || text(&cluster.stack(&["status"]));
     cluster.wait("the problem", || status().contains("closed at shop.test/").then_some(()).ok_or_else(status));
     deploy_ok(&cluster, &file);
     assert_eq!(curl(&cluster, "node2", &["http://shop.test/"]), "1");
+    assert!(status().contains("lost is closed at lost.test/"), "a stack without any task is reported, too");
+    cluster.stack_ok(&["rm", "lost"]);
     assert!(!status().contains("closed at"));
     cluster.down();
 }
