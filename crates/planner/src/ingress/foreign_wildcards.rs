@@ -11,7 +11,7 @@ use crate::rollout::stable;
 use crate::rollout::transfers::has_ready_task;
 use crate::state::State;
 
-/// `None` for the new name of a site of the stack, whose visitors are redirected to it.
+/// `None` for the new name of a site of the stack, whose visitors are redirected to it, and while [`had_moved`] is unknown.
 pub(super) fn predecessor(
     before: &Ingress,
     state: &State,
@@ -23,7 +23,9 @@ pub(super) fn predecessor(
     let (owner, routed, old) = found.filter(|(owner, ..)| owner.stack != key.stack)?;
     let present: Vec<_> = state.services_of(&key.stack).flat_map(|(_, service)| &service.spec.ingress).collect();
     let former = before.of_stack(&key.stack).flat_map(|(_, routed)| &routed.routes);
-    if redirected_to(&present, former, route).any(|host| visited(before, key, host, &route.path).is_some()) {
+    if before.restored.as_ref().is_some_and(|restored| !restored.is_compared)
+        || redirected_to(&present, former, route).any(|host| visited(before, key, host, &route.path).is_some())
+    {
         return None;
     }
     // Its secrets and logins have no meaning in this stack.
@@ -39,4 +41,9 @@ pub(super) fn awaits_login(state: &State, key: &ServiceKey, route: &IngressRoute
             && stable::is_unproven(state, login) == Some(true)
             && !has_ready_task(state, login, service)
     })
+}
+
+/// Whether a restore has closed the name, which therefore must not return to a wildcard without its rules.
+pub(super) fn had_moved(before: &Ingress, key: &ServiceKey, route: &IngressRoute) -> bool {
+    before.closed(&key.stack).any(|address| address.split('/').next() == Some(&route.host))
 }

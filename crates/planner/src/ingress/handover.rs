@@ -170,7 +170,8 @@ fn handover(
         if predecessor.service.stack != key.stack {
             let is_served =
                 is_ready && !service.rollout.has_canaries() && !foreign_wildcards::awaits_login(state, key, route);
-            let is_done = is_served || (is_idle && route.port.is_none());
+            let is_done =
+                is_served || (is_idle && route.port.is_none()) || foreign_wildcards::had_moved(before, key, route);
             return (!is_done).then(|| (predecessor, state.tasks_of(key).filter(is_unfit).collect()));
         }
         let old = state.services.get(&predecessor.service).filter(|_| !reopens)?;
@@ -203,7 +204,7 @@ pub(super) fn is_updated(state: &State, key: &ServiceKey, service: &Service) -> 
     service.rollout.stable().is_none() || (!service.rollout.has_canaries() && has_ready_task(state, key, service))
 }
 
-/// Whether a redirect would take the visitors of `giver` to another service that cannot serve them yet.
+/// Whether a redirect would take the visitors of `giver` to a route that cannot serve them yet.
 fn is_premature(before: &Ingress, state: &State, giver: &ServiceKey, route: &IngressRoute) -> bool {
     let Some(host) = redirect_target(route) else { return false };
     let services = || state.services_of(&giver.stack).filter(|(_, service)| !service.removing);
@@ -211,11 +212,14 @@ fn is_premature(before: &Ingress, state: &State, giver: &ServiceKey, route: &Ing
     let target = final_route(routes.into_iter(), host, &route.path).filter(|target| target.host != ANY_HOST);
     let owner = target.and_then(|target| services().find(|(_, service)| service.spec.ingress.contains(target)));
     target.zip(owner).is_some_and(|(target, (key, service))| {
-        let stand_in = || handover(before, state, (key, service), (0, target))?.predecessor;
-        key != giver
-            && stable::is_unproven(state, key) == Some(true)
+        let of_target = || handover(before, state, (key, service), (0, target));
+        if key == giver {
+            let excludes_old_tasks = |one: Handover| one.predecessor.is_none() && !one.excluded.is_empty();
+            return !is_updated(state, key, service) && of_target().is_some_and(excludes_old_tasks);
+        }
+        stable::is_unproven(state, key) == Some(true)
             && !has_ready_task(state, key, service)
-            && stand_in().is_none_or(|old| old.service != *giver)
+            && of_target().and_then(|one| one.predecessor).is_none_or(|old| old.service != *giver)
     })
 }
 

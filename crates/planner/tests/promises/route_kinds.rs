@@ -273,3 +273,36 @@ fn a_name_that_left_a_wildcard_after_the_backup_is_closed_for_its_own_stack() {
     backup.keep_protection(&document(&cluster.state));
     assert!(backup.restored.unwrap().closed.keys().map(ToString::to_string).eq(["app"]));
 }
+
+#[test]
+fn a_name_that_a_restore_has_closed_does_not_return_to_the_wildcard_while_its_tasks_start() {
+    let mut cluster = with_wildcard("*", Kind::Proxy);
+    let closed = [("app".parse().unwrap(), ["x.test/api".to_owned()].into())].into();
+    cluster.state.ingress.restored =
+        Some(RestoredRoutes { closed, is_compared: true, ..RestoredRoutes::default() }.into());
+    cluster.deploy(spec(&[("a", 1, "x.test", Kind::Paths)]));
+    assert_eq!(server(&cluster, "x.test"), "app/a");
+    settle_with_broken(&mut cluster, "a");
+    assert_eq!(server(&cluster, "x.test"), "app/a");
+}
+
+#[test]
+fn a_site_is_not_redirected_to_a_name_that_its_old_tasks_must_not_serve() {
+    let mut cluster = deployed(1, spec(&[("a", 1, "x.test", Kind::Paths)]));
+    let visits = |cluster: &Cluster| ["/", "/api"].map(|path| visit(cluster, path));
+    let redirect =
+        IngressRoute { port: None, redirect: Some("https://y.test".to_owned()), ..IngressRoute::new("x.test", 80) };
+    let renamed = |version| {
+        let mut spec = spec(&[("a", version, "y.test", Kind::Https)]);
+        spec.services.values_mut().for_each(|one| one.ingress.push(redirect.clone()));
+        spec
+    };
+    let before = visits(&cluster);
+    cluster.deploy(renamed(2));
+    assert_eq!(visits(&cluster), before);
+    settle_with_broken(&mut cluster, "a");
+    assert_eq!(visits(&cluster), before);
+    cluster.deploy(renamed(3));
+    cluster.settle_over_time();
+    assert_eq!(document(&cluster.state).routes, document(&deployed(1, renamed(3)).state).routes);
+}
