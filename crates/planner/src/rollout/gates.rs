@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use stack_model::lifecycle::{Dependency, DependencyCondition};
-use stack_model::release::ReleaseKind;
+use stack_model::release::{ReleaseKind, ReleaseOutcome};
 use stack_model::{Phase, Readiness, ServiceKey, ServiceName, Slot, Task};
 
 use crate::partners::sibling;
@@ -68,10 +68,18 @@ fn is_undone(
     let is_rolled_back_alone = || {
         let releases = stack.versions.iter().filter_map(|version| Some((version.revision, version.release.as_ref()?)));
         let (revision, last) = releases.rev().find(|(_, release)| release.services.contains(name))?;
-        let (awaited, _) = stack.release_at(gated.version)?;
-        let has_restored_both = |target| stack.has_service_as_at(target, &key.service) == Some(true);
+        let has_restored_both = |target| {
+            // After an earlier rollback of the dependency, the stack has definitions that were never released together.
+            let is_mixed = stack.release_at(target).is_some_and(|(_, release)| {
+                release.unproven.contains(&key.service) && release.outcome == ReleaseOutcome::Succeeded
+            });
+            !is_mixed && stack.has_service_as_at(target, &key.service) == Some(true)
+        };
         let is_alone = last.kind == ReleaseKind::Rollback && !last.target.is_some_and(has_restored_both);
-        Some(is_alone && revision > gated.version && !stack.has_service_as_at(awaited.revision, name)?)
+        // The history may have dropped it.
+        let awaited = stack.release_at(gated.version).filter(|(version, _)| version.revision == gated.version);
+        let is_awaited = awaited.and_then(|(version, _)| stack.has_service_as_at(version.revision, name));
+        Some(is_alone && revision > gated.version && is_awaited != Some(true))
     };
     let (is_later, is_unproven) = (other.version > gated.version, latest.unproven.contains(&key.service));
     let is_withdrawn = if stable::has_lost_its_update(state, &sibling(key, name), other) {

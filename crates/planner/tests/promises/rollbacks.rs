@@ -633,3 +633,21 @@ fn the_canaries_of_a_failed_release_are_promoted_only_after_a_resume() {
     }
     assert!(cluster.all_run_image("app/web", "web:2") && outcomes(&cluster) == [Succeeded, Failed, Succeeded]);
 }
+
+#[test]
+fn undoing_a_failed_migration_again_and_again_never_starts_the_version_that_waits_for_it() {
+    let (job, mut cluster) = (key("app/migrate").service, Cluster::of_nodes(1));
+    migrate(&mut cluster, with_migration(1, |web| web), Phase::Complete);
+    // Beyond the length of the history.
+    for round in 0..8 {
+        migrate(&mut cluster, with_migration(2, |web| web), Phase::Failed);
+        let (target, spec) = rollback_of(app(&cluster), Scope::Service(&job)).unwrap();
+        let options = ReleaseOptions { kind: ReleaseKind::Rollback, target: Some(target), ..Default::default() };
+        release(&mut cluster, spec, Some("migrate"), options).unwrap();
+        cluster.settle_over_time();
+        cluster.active("app/migrate").iter().for_each(|run| cluster.report_phase(run.id, Phase::Complete, ""));
+        assert_eq!(running(&mut cluster), ["web:1"; 2], "round {round}");
+    }
+    migrate(&mut cluster, with_migration(2, |web| web), Phase::Complete);
+    assert_eq!(running(&mut cluster), ["web:2"; 2]);
+}
