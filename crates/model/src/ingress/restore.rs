@@ -6,7 +6,7 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::{IngressDocument, ServedRoute, users};
+use super::{IngressDocument, ServedRoute, Tls, users};
 use crate::name::StackName;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -52,6 +52,12 @@ impl ServedRoute {
         (&self.service, self.route.port, self.route.options.protocol)
     }
 
+    /// Whether it lacks the encryption of `other`, or a certificate that clients or the proxy could verify.
+    fn has_weaker_tls_than(&self, other: &Self) -> bool {
+        let level = |served: &Self| (served.route.tls != Tls::None, served.route.tls != Tls::Internal);
+        level(self) < level(other) || (self.backend_ca.is_none() && other.backend_ca.is_some())
+    }
+
     /// Whether it admits a client that `other` does not.
     fn admits_more_than(&self, other: &Self) -> bool {
         let (own, theirs) = (&self.route, &other.route);
@@ -85,8 +91,10 @@ impl IngressDocument {
                 // The stack of a wildcard knows nothing of the rules of a name that had left it.
                 let is_owner = restored.closed.contains_key(&service.stack) || new.route.host != route.host;
                 let stack = if is_owner { &service.stack } else { &new.service.stack };
-                if was_in_maintenance || old.is_none_or(|old| new.target() != old.target() || new.admits_more_than(old))
-                {
+                let is_unfit = |old: &ServedRoute| {
+                    new.target() != old.target() || new.admits_more_than(old) || new.has_weaker_tls_than(old)
+                };
+                if was_in_maintenance || old.is_none_or(is_unfit) {
                     restored.close(stack, address);
                 }
             }

@@ -312,3 +312,23 @@ fn a_tcp_name_that_falls_to_a_wildcard_keeps_its_tasks_and_its_certificate() {
         assert_eq!(served(&cluster), format!("app/{name}"));
     }
 }
+
+#[test]
+fn a_restore_closes_a_name_that_would_lose_tls_or_its_public_certificate() {
+    let file = |tls| with_routes(&[IngressRoute { tls, ..IngressRoute::new("a.test", 80) }]);
+    for (old, new, count) in
+        [(Tls::None, Tls::Internal, 1), (Tls::Internal, Tls::Acme, 1), (Tls::Acme, Tls::AcmeTls, 0)]
+    {
+        let mut cluster = deployed(1, file(old));
+        let mut backup = cluster.state.clone();
+        cluster.deploy(file(new));
+        stack_planner::apply::recovery::recover_without_controllers(
+            &mut backup,
+            Timestamp(1 << 41),
+            Some((node(1), 9)),
+        );
+        let mut restored = document_for(&backup, node(1));
+        restored.keep_protection(&document(&cluster.state));
+        assert_eq!(restored.restored.unwrap().closed.into_values().flatten().count(), count);
+    }
+}
