@@ -52,7 +52,9 @@ pub fn apply(mut response: Response<Incoming>, is_accepted: bool) -> Response<Co
         return response.map(Content::Backend);
     }
     let headers = response.headers_mut();
-    headers.append(header::VARY, HeaderValue::from_static("Accept-Encoding"));
+    if !elements(headers, &header::VARY).any(|name| name.eq_ignore_ascii_case("accept-encoding")) {
+        headers.append(header::VARY, HeaderValue::from_static("Accept-Encoding"));
+    }
     if !is_accepted {
         return response.map(Content::Backend);
     }
