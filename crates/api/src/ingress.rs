@@ -25,9 +25,6 @@ pub struct IngressView {
     pub dns: Option<String>,
     /// The certificate of the CA for `tls: internal`, in PEM.
     pub internal_ca: Option<String>,
-    /// For one stack: `stack/service:port` of each new target of a published port on which no task accepts connections.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub refused_targets: Vec<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]

@@ -146,7 +146,7 @@ pub struct ServiceView {
     pub removing: bool,
     /// `rolling`, `rolling back`, `paused` or `rolled back`; `None` if there is no rollout.
     pub update: Option<String>,
-    /// Why the rollout was paused or rolled back.
+    /// Why the rollout was paused or rolled back. Without one, why a service with ready tasks has not converged.
     pub update_reason: Option<String>,
     /// Slots that cannot be scheduled, and why.
     pub unplaced: Option<UnplacedView>,

@@ -214,6 +214,9 @@ fn summary(service: &ServiceView, tasks: &[TaskView], shows_steps: bool) -> Stri
     if let Some(unplaced) = &service.unplaced {
         text.push_str(&format!("; {} pending: {}", unplaced.count, unplaced.reason));
     }
+    if let (None, Some(reason)) = (&service.update, &service.update_reason) {
+        text.push_str(&format!("; {reason}"));
+    }
     let waiting = tasks.iter().find(|task| {
         task.service == service.key
             && task.current

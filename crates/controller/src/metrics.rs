@@ -9,6 +9,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::Registry;
+use stack_impact::backup_schedules;
 use stack_model::{Readiness, Timestamp};
 use stack_planner::State;
 use stack_planner::volumes::{backups, standby};
@@ -154,7 +155,7 @@ impl Metrics {
         self.backup_success.clear();
         self.backup_problem.clear();
         for (volume, success, has_problem) in
-            scheduled.chain(backups::impossible(state).map(|(name, _)| (name, None, true)))
+            scheduled.chain(backup_schedules::impossible(state).map(|(name, _)| (name, None, true)))
         {
             let label = VolumeLabel::of(&volume);
             self.backup_success.get_or_create(&label).set(success.map_or(0, |time| time.0 / 1000));

@@ -8,7 +8,7 @@ use stack_model::ingress::{
 use stack_model::node::PROTOCOL_0_4;
 use stack_model::{Node, NodeId, StackName};
 use stack_planner::State;
-use stack_planner::ingress::earlier::{older_tasks, with_redirects_in_force};
+use stack_planner::ingress::earlier::{EarlierRoutes, with_redirects_in_force};
 use stack_planner::ingress::protection::{FormerRoute, has_login, keep_identity_headers, with_lost_rules};
 use stack_planner::ingress::redirects::redirect_target;
 use stack_planner::ingress::{Ingress, RoutedService, certificate, is_drained, owner};
@@ -127,6 +127,10 @@ pub(crate) fn withhold(document: &mut IngressDocument, mut names: BTreeSet<Strin
     for login in document.routes.iter_mut().flat_map(|served| &mut served.authenticator) {
         *login -= removed.partition_point(|index| index < login);
     }
+}
+
+fn older_tasks(state: &State, stack: &StackName, earlier: &[EarlierRoutes], route: &IngressRoute) -> Vec<OlderTasks> {
+    earlier.iter().filter_map(|earlier| earlier.for_route(state, stack, route)).collect()
 }
 
 /// The pages of the names that have routes.

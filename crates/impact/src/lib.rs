@@ -1,9 +1,11 @@
 //! Pure. What a change of the state affects. Nothing here is replicated, so a correction needs no protocol gate.
 
+pub mod backup_schedules;
 pub mod copy_conflicts;
 pub mod data_warnings;
 pub mod dns_names;
 pub mod events;
+pub mod host_volumes;
 pub mod ingress;
 pub mod origin;
 pub mod removal;

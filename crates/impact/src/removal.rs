@@ -5,6 +5,8 @@ use stack_planner::images;
 use stack_planner::state::State;
 use stack_planner::volumes::{self, Volume, VolumeKind, inventory, reconciliation, standby};
 
+use crate::host_volumes;
+
 /// The data that exists only on one node. A node can be removed without `--force` only if there is no such data.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Loss {
@@ -25,9 +27,9 @@ pub struct Loss {
 /// See [`Loss`].
 #[must_use]
 pub fn loss(state: &State, node: NodeId) -> Loss {
-    let global = volumes::copies::of_host(state, node).filter(|(_, is_needed)| *is_needed);
+    let global = host_volumes::of_host(state, node).filter(|(_, is_needed)| *is_needed);
     Loss {
-        volumes: volumes::copies::only_on(state, node).map(str::to_owned).collect(),
+        volumes: host_volumes::only_on(state, node).map(str::to_owned).collect(),
         standbys: last_standbys_on(state, node).map(str::to_owned).collect(),
         global_volumes: global.map(|(name, _)| name.to_owned()).collect(),
         unconfirmed: volumes::copies::unconfirmed_on(state, node).into_iter().collect(),
@@ -39,7 +41,7 @@ pub fn loss(state: &State, node: NodeId) -> Loss {
 /// The volumes and host paths on a node that do not guard it, because they belong to the host and not to a service.
 #[must_use]
 pub fn left_on(state: &State, node: NodeId) -> Vec<String> {
-    let volumes = volumes::copies::of_host(state, node).filter(|(_, is_needed)| !is_needed).map(|(name, _)| name);
+    let volumes = host_volumes::of_host(state, node).filter(|(_, is_needed)| !is_needed).map(|(name, _)| name);
     let paths = host_paths_on(state, node);
     let paths = paths.filter(|path| !volumes::copies::irreplaceable(state, path).contains(&node));
     volumes.chain(paths).map(str::to_owned).collect()

@@ -65,6 +65,9 @@ pub struct TaskStatus {
     /// The task has refused one of its awaited ports for a minute.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub listen_timed_out: bool,
+    /// The targets of its published TCP ports that have a listener, except on loopback. `None` if that is unknown.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub listening_ports: Option<BTreeSet<u16>>,
     /// The full names of the volumes behind the task's relative mounts that a container on this host has written to.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub written_volumes: BTreeSet<String>,
@@ -130,6 +133,7 @@ impl TaskStatus {
             prepared: false,
             lacks_image: false,
             listen_timed_out: false,
+            listening_ports: None,
             written_volumes: BTreeSet::new(),
             anonymous_volumes: BTreeSet::new(),
             host_paths: BTreeMap::new(),
@@ -166,8 +170,11 @@ pub struct Report {
 
 impl Report {
     /// Leaves out what controllers before [`crate::node::PROTOCOL_0_4`] would drop, so that all reach the same state.
-    pub fn omit_copy_details(&mut self) {
-        self.tasks.values_mut().for_each(|status| status.host_paths.clear());
+    pub fn omit_newer_fields(&mut self) {
+        for status in self.tasks.values_mut() {
+            status.host_paths.clear();
+            status.listening_ports = None;
+        }
         if let Some(inventory) = &mut self.inventory {
             inventory.anonymous.clear();
             inventory.empty.clear();

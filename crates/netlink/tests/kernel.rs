@@ -269,16 +269,16 @@ fn table() -> Table {
         map("hosts6", &[PartType::Ipv6], ValueType::Nothing, members(vec![vec![Part::from(ip("2001:db8::1"))]])),
         map("ports", &[PartType::Protocol, PartType::Port], ValueType::Nothing, members(vec![port(80), port(81)])),
         map(
-            "allowed4",
+            "published_at4",
             &[PartType::Protocol, PartType::Port, PartType::Ipv4],
-            ValueType::Nothing,
-            members(vec![with_address(ip("192.0.2.1"))]),
+            ValueType::Chain,
+            [(with_address(ip("192.0.2.1")), Value::Goto("web".to_owned()))].into(),
         ),
         map(
-            "allowed6",
+            "published_at6",
             &[PartType::Protocol, PartType::Port, PartType::Ipv6],
-            ValueType::Nothing,
-            members(vec![with_address(ip("2001:db8::1"))]),
+            ValueType::Chain,
+            [(with_address(ip("2001:db8::1")), Value::Goto("web".to_owned()))].into(),
         ),
         map(
             "published",
@@ -303,9 +303,6 @@ fn table() -> Table {
         vec![Condition::Source(net("2001:db8::/61")), Condition::Destination(net("2001:db8::7/128"))],
         vec![Condition::SourceIn(ipv4, "hosts4"), Condition::DestinationNotIn(ipv4, "hosts4")],
         vec![Condition::SourceIn(ipv6, "hosts6"), Condition::DestinationIn(ipv6, "hosts6")],
-        vec![Condition::PortIn("ports")],
-        vec![Condition::PortAtNotIn(ipv4, "allowed4")],
-        vec![Condition::PortAtNotIn(ipv6, "allowed6")],
         vec![Condition::Family(ipv4), Condition::Protocol(132), Condition::Port(80)],
         vec![Condition::Family(ipv6), Condition::Protocol(58)],
         vec![Condition::New],
@@ -326,6 +323,8 @@ fn table() -> Table {
     ];
     let arriving = vec![
         rule(vec![Condition::DestinationIsLocal], Action::LookUpPort("published")),
+        rule(Vec::new(), Action::LookUpPortAt(ipv4, "published_at4")),
+        rule(Vec::new(), Action::LookUpPortAt(ipv6, "published_at6")),
         rule(Vec::new(), Action::LookUpDestination(ipv4, "places")),
         rule(vec![Condition::Protocol(6)], Action::Goto("web".to_owned())),
     ];

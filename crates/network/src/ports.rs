@@ -195,7 +195,7 @@ fn resolve_one(binding: &PortBinding, families: Families) -> Result<PortRequest,
 /// port are skipped, since they get a free one.
 ///
 /// A container without local endpoints `only_reserves` its ports, and an overlay network forwards them. Two of those can have
-/// a port if one shares it, as while a service changes between `mode: host` and the routing mesh.
+/// a port if one shares it, as while a service changes its address, or between `mode: host` and the routing mesh.
 pub fn check<'a>(
     desired: &[PortRequest],
     only_reserves: bool,
@@ -229,12 +229,11 @@ fn owner<'a>(
     others.find(|other| {
         other.attachment.ports.iter().any(|theirs| {
             host_port(theirs).is_some_and(|their_port| {
-                let is_shared = if only_reserves && other.attachment.endpoints.is_empty() {
+                let together = if only_reserves && other.attachment.endpoints.is_empty() {
                     theirs.shared || binding.shared
                 } else {
-                    theirs.shared && binding.shared
+                    theirs.shared && binding.shared && their_port == port
                 };
-                let together = is_shared && their_port == port;
                 meet(their_port, port) && !together
             })
         })

@@ -32,9 +32,9 @@ pub struct Reservations {
 }
 
 impl Reservations {
-    /// Reserves a port. Idempotent.
+    /// Reserves a port. Idempotent. The kernel permits no second socket beside an overlapping one, so [`Self::keep_only`] binds that.
     pub fn hold(&mut self, port: HostPort) -> Result<(), ReservationError> {
-        if self.held.contains_key(&port) {
+        if self.held.contains_key(&port) || self.held.keys().any(|held| meet(*held, port)) {
             return Ok(());
         }
         let socket = reserve(port)?;
@@ -70,7 +70,13 @@ impl Reservations {
 
     /// Releases all ports that are not in `needed`.
     pub fn keep_only(&mut self, needed: &BTreeSet<HostPort>) {
-        self.held.retain(|port, _| needed.contains(port));
+        let released: Vec<HostPort> =
+            self.held.extract_if(.., |port, _| !needed.contains(port)).map(|(port, _)| port).collect();
+        for port in needed.iter().filter(|port| released.iter().any(|old| meet(*old, **port))) {
+            if let Err(error) = self.hold(*port) {
+                tracing::warn!(%error, "could not reserve a published port");
+            }
+        }
     }
 }
 

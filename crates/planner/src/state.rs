@@ -1,7 +1,7 @@
 //! Pure. The replicated state. Only [`apply`](crate::apply()) changes it. Its maps are persistent, so copies for readers are
 //! cheap.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use imbl::{OrdMap, OrdSet};
@@ -162,6 +162,9 @@ pub struct Stack {
     /// While it is set, the stack accepts no releases and cannot be removed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lock: Option<StackLock>,
+    /// Its published TCP ports that have had a listener.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub served_ports: BTreeSet<u16>,
 }
 
 /// A service and its planner state.

@@ -40,10 +40,10 @@ pub(crate) mod tracking;
 pub mod unverified;
 pub mod writers;
 
-pub use mounts::{Access, accesses, device, is_host_path, services, spec, tasks, users};
+pub use mounts::{Access, accesses, device, is_host_path, is_shipped, services, spec, tasks, users, versions};
 pub(crate) use mounts::{
     excludes_overlap, has_anonymous, has_local_data, has_one_writer, is_alone, is_sole_writer, is_unwritten,
-    is_waiting, local_volumes, may_become_bound, versions,
+    is_waiting, local_volumes, may_become_bound,
 };
 pub(crate) use record::SUPERSEDED;
 pub use record::{CopyState, KeptReason, Volume, VolumeCopy, VolumeKind};

@@ -68,12 +68,18 @@ pub fn overlays(node: NodeId, networks: &HostNetworks, underlay: Underlay) -> Ov
     }
     // A port that a release has given up is free for other stacks, although its old tasks may still run.
     let current = offers.iter().map(|(_, offer)| offer).filter(|offer| !offer.is_former);
-    let owners: BTreeMap<_, _> = current.map(|offer| (offer.port(), offer.stack.clone())).collect();
-    offers.retain(|(_, offer)| !offer.is_former || owners.get(&offer.port()).is_none_or(|owner| *owner == offer.stack));
-    // The engine rejects all networks of the host if one port is published twice.
+    let mut owners = BTreeMap::<_, Vec<_>>::new();
+    current
+        .for_each(|offer| owners.entry(offer.port()).or_default().push((offer.stack.clone(), offer.ingress.host_ip)));
+    offers.retain(|(_, offer)| {
+        let mut others = owners.get(&offer.port()).into_iter().flatten().filter(|(stack, _)| *stack != offer.stack);
+        !offer.is_former
+            || others.all(|(_, theirs)| theirs.zip(offer.ingress.host_ip).is_some_and(|(theirs, own)| theirs != own))
+    });
+    // The engine rejects all networks of the host if one port is published twice on an address.
     offers.sort_by_key(|(_, offer)| Reverse(offer.rank()));
     let mut published = BTreeSet::new();
-    offers.retain(|(_, offer)| published.insert(offer.port()));
+    offers.retain(|(_, offer)| published.insert((offer.port(), offer.ingress.host_ip)));
     offers.sort_by_key(|(_, offer)| offer.port());
     for (name, offer) in offers {
         if let Some(network) = made.networks.get_mut(name) {

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use stack_model::ingress::BackendProtocol;
@@ -22,6 +23,8 @@ pub struct Observed {
     pub inventory: Inventory,
     /// For each task, the worst fault of its awaited ports. The reconcile loop adds them.
     pub port_faults: BTreeMap<TaskId, (PortFault, u16)>,
+    /// See [`stack_model::TaskStatus::listening_ports`]. The reconcile loop adds them.
+    pub listening_ports: BTreeMap<TaskId, BTreeSet<u16>>,
 }
 
 /// The worst comes last.
@@ -122,6 +125,14 @@ pub trait Host: Send + Sync + 'static {
         address: SocketAddr,
         protocol: Option<&BackendProtocol>,
     ) -> impl Future<Output = Option<PortFault>> + Send;
+
+    /// By pid, the TCP ports with a listener in its network namespace, except on loopback. Each result may have the given age.
+    fn listening_ports(
+        &self,
+        _max_ages: BTreeMap<u32, Duration>,
+    ) -> impl Future<Output = BTreeMap<u32, BTreeSet<u16>>> + Send {
+        std::future::ready(BTreeMap::new())
+    }
 
     /// Executes one step. Idempotent.
     fn execute(&self, step: &Step) -> impl Future<Output = Result<(), StepFailure>> + Send;

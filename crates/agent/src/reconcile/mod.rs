@@ -11,6 +11,7 @@ pub mod networks;
 mod overdue;
 pub mod pass;
 pub mod plan;
+mod published_ports;
 pub mod report;
 pub mod restart_state;
 mod sidecars;
@@ -170,11 +171,13 @@ impl<H: Host> Reconciler<H> {
         pulled: &mut BTreeMap<TaskId, Option<Digest>>,
     ) -> Option<Timestamp> {
         let mut have = self.host.observe().await;
-        let pending = {
+        let (pending, scans) = {
             let ledger = self.ledger.lock().await;
-            listeners::pending(ledger.assignment(), &have, ledger.memory())
+            let want = ledger.assignment();
+            (listeners::pending(want, &have, ledger.memory()), published_ports::scans(want, &have, now()))
         };
         have.port_faults = listeners::faults(&*self.host, pending).await;
+        have.listening_ports = published_ports::listening(&*self.host, &scans).await;
         let now = now();
         let left = START_WITHOUT_CONTROLLER.saturating_sub(started.elapsed());
         let is_awaited = !self.contact.was_made();

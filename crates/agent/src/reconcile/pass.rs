@@ -62,6 +62,7 @@ pub fn pass(want: &Assignment, have: &Observed, inputs: PlanInputs<'_>) -> Pass 
     }
     let mut report = report(want, have, PlanInputs { memory: &memory, ..inputs });
     let probe_at = listeners::require(want, have, &mut memory, &mut report, inputs.now);
+    let scan_at = super::published_ports::report(want, have, &mut report, inputs.now);
     remember(&mut memory, &report);
     for (task, status) in report.tasks.iter().filter(|(_, status)| status.ready) {
         if want.tasks.get(task).is_some_and(|assigned| !assigned.spec.sidecars.is_empty()) {
@@ -73,7 +74,7 @@ pub fn pass(want: &Assignment, have: &Observed, inputs: PlanInputs<'_>) -> Pass 
     for (task, assigned) in &want.tasks {
         memory.tasks.get_mut(task).into_iter().for_each(|memory| memory.forget_restarts(&assigned.spec.restart));
     }
-    Pass { steps: steps.steps, report, memory, wake_at: steps.wake_at.into_iter().chain(probe_at).min() }
+    Pass { steps: steps.steps, report, memory, wake_at: steps.wake_at.into_iter().chain(probe_at).chain(scan_at).min() }
 }
 
 /// Records the exits of containers that should be running. The engine keeps only the latest one, and only until the restart.

@@ -42,6 +42,7 @@ use crate::reconcile::plan::Step;
 use crate::runtime::docker_socket;
 use crate::runtime::mounts::host_paths::{self, HostPaths};
 use crate::runtime::mounts::{RelativeVolumes, anonymous};
+use crate::runtime::sockets::ListeningSockets;
 use crate::runtime::translate::{
     DescribedVolume, TaskHost, container_config, described_volumes, external_volumes, filled,
 };
@@ -90,6 +91,7 @@ pub struct EngineHost {
     inventory: InventoryCache,
     recount: Recount,
     host_paths: HostPaths,
+    sockets: ListeningSockets,
     proxy: Option<Arc<Process>>,
 }
 
@@ -118,6 +120,7 @@ impl EngineHost {
             inventory,
             recount: Recount::default(),
             host_paths: HostPaths::default(),
+            sockets: ListeningSockets::default(),
             proxy: None,
         }
     }
@@ -177,6 +180,9 @@ impl EngineHost {
         make_volumes(self.engine.volumes(), &described_volumes(task, assigned, place))?;
         self.prepare_files(task, assigned)?;
         let mut config = container_config(task, assigned, place);
+        if !config.overlays.is_empty() {
+            super::host_addresses::keep_local(&mut config.ports, &known)?;
+        }
         if let Some(sidecar) = &assigned.spec.container.sidecar {
             let partner = container_id(&task.paired(&assigned.service.service).to_string())?;
             super::translate::join_partner(&mut config, sidecar, &partner);
@@ -426,6 +432,10 @@ impl Host for EngineHost {
         let ca = protocol?.ca.as_ref().and_then(|id| self.files.content(id));
         let mismatch = probe::is_mismatch(self.proxy.as_ref()?, address, protocol?, ca.as_ref()).await;
         mismatch.map_or(Some(PortFault::Silent), |is_mismatch| is_mismatch.then_some(PortFault::Mismatch))
+    }
+
+    async fn listening_ports(&self, max_ages: BTreeMap<u32, Duration>) -> BTreeMap<u32, BTreeSet<u16>> {
+        self.sockets.ports(max_ages).await
     }
 
     fn has_images(&self, task: &AssignedTask) -> bool {

@@ -2,6 +2,8 @@
 
 pub(crate) mod docker_socket;
 pub mod engine_host;
+mod host_addresses;
 pub(crate) mod mounts;
 pub mod shutdown;
+mod sockets;
 pub mod translate;

@@ -1,5 +1,6 @@
 //! Pure. Backups and standby copies that are not up to date.
 
+use stack_impact::backup_schedules;
 use stack_model::Timestamp;
 use stack_model::access::ObjectKind;
 use stack_model::alert::AlertKind;
@@ -38,12 +39,12 @@ pub(super) fn find(state: &State, now: Timestamp) -> Vec<Finding> {
         let finding = finding.of_stack(Some(&found.stack.spec.name)).since(Some(since));
         findings.push(finding.details(problem).details([age(last)]));
     }
-    for (name, reason) in backups::impossible(state) {
+    for (name, reason) in backup_schedules::impossible(state) {
         let hint = "remove its `x-stack-backup`, and back it up another way".to_owned();
         let summary = format!("volume {name} is not backed up");
         findings.push(of_volume("backup", AlertKind::BackupOverdue, &name, summary, hint).details([reason.to_owned()]));
     }
-    for found in backups::overruled(state) {
+    for found in backup_schedules::overruled(state) {
         let (summary, hint) = found.describe();
         let key = format!("backup-schedule:{}:{}", found.stack, found.volume);
         findings

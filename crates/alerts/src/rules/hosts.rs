@@ -1,5 +1,6 @@
 //! Pure. Hosts that are down, the quorum, full disks, low memory and firewalls.
 
+use stack_impact::host_volumes;
 use stack_model::alert::{AlertKind, DiskUsage, Problem};
 use stack_model::{Availability, Node, NodeId, Phase, Readiness};
 use stack_planner::State;
@@ -93,14 +94,14 @@ fn down(state: &State, node: &Node) -> Finding {
     let unverified = (!unverified.is_empty())
         .then(|| format!("it reported no write to {}; any later write is only there", unverified.join(", ")));
     let down = finding(format!("{name} is down")).since(Some(node.readiness_since));
-    let inherited = copies::inherited_by_global(state, node.id).map(|(volume, service)| {
+    let inherited = host_volumes::inherited_by_global(state, node.id).map(|(volume, service)| {
         format!("it has the data of volume {volume}, which {service} lacks on the other hosts")
     });
     let global: Vec<&str> =
-        copies::of_host(state, node.id).filter(|(_, is_needed)| *is_needed).map(|(volume, _)| volume).collect();
+        host_volumes::of_host(state, node.id).filter(|(_, is_needed)| *is_needed).map(|(volume, _)| volume).collect();
     let global =
         (!global.is_empty()).then(|| format!("it has its own data of global services in {}", global.join(", ")));
-    let only: Vec<&str> = copies::only_on(state, node.id).collect();
+    let only: Vec<&str> = host_volumes::only_on(state, node.id).collect();
     let only = (!only.is_empty()).then(|| format!("it has data of {}", only.join(", ")));
     down.details([silent]).details(replaced).details(unverified).details(inherited).details(global).details(only)
 }

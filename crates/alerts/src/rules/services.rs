@@ -10,7 +10,7 @@ use stack_model::{
     DesiredState, Exit, Health, Milliseconds, Phase, ServiceKey, ServiceName, Slot, StackName, Task, Timestamp,
 };
 use stack_planner::names::{because, located};
-use stack_planner::rollout::{stable, verdict};
+use stack_planner::rollout::{published_ports, stable, verdict};
 use stack_planner::volumes::reconciliation::check_replaceable;
 use stack_planner::{Service, ServiceStatus, State, desired_slots, is_current, renames, service_status, volumes};
 
@@ -41,18 +41,23 @@ pub(super) fn find(state: &State, now: Timestamp) -> Vec<Finding> {
                 .or_else(|| subject.newer_run())
         } else {
             let failure = subject.crash_loop().or_else(|| subject.missing_replicas());
-            let failure = failure.or_else(|| subject.without_host()).or_else(|| subject.refused_route());
+            let failure = failure.or_else(|| subject.without_host());
+            // The tasks of a former version or service may be ready, and yet serve nothing.
+            let is_explained = failure.as_ref().is_some_and(|found| found.problem.severity == Severity::Critical);
+            if (!is_explained || subject.has_stand_in())
+                && let Some(outage) = subject.refused_route().or_else(|| subject.dead_port())
+            {
+                return Some(subject.with_causes(outage));
+            }
             let failure = failure.or_else(|| subject.closed_route()).or_else(|| subject.missing_authenticator());
-            let failure = failure.or_else(|| subject.withheld_port());
             let failure = failure.or_else(|| subject.out_of_memory()).or_else(|| subject.blocked_update());
-            failure.or_else(|| subject.forgotten_update()).or_else(|| subject.newer_than_backup())
+            let failure = failure.or_else(|| subject.forgotten_update()).or_else(|| subject.newer_than_backup());
+            failure.or_else(|| subject.withheld_port())
         }?;
         if subject.has_stand_in() {
             finding.problem.severity = Severity::Warning;
         }
-        let is_oom = finding.problem.kind == AlertKind::OutOfMemory;
-        let dependencies = service.spec.depends_on.keys().filter(|name| !is_oom && subject.waits_for(name));
-        Some(finding.caused_by(dependencies.map(|name| service_key(&subject.sibling(name)))))
+        Some(subject.with_causes(finding))
     });
     findings.chain(state.lost_stacks().map(|stack| lost_stack(state, stack))).collect()
 }
@@ -108,6 +113,12 @@ impl Subject<'_> {
         let mut finding = Finding::new(service_key(key), kind, &key.to_string(), format!("{key} {summary}"), hint);
         finding.problem.service = Some(key.clone());
         finding.of_stack(Some(&key.stack))
+    }
+
+    fn with_causes(&self, finding: Finding) -> Finding {
+        let is_oom = finding.problem.kind == AlertKind::OutOfMemory;
+        let dependencies = self.service.spec.depends_on.keys().filter(|name| !is_oom && self.waits_for(name));
+        finding.caused_by(dependencies.map(|name| service_key(&self.sibling(name))))
     }
 
     fn sibling(&self, name: &ServiceName) -> ServiceKey {
@@ -201,7 +212,7 @@ impl Subject<'_> {
         let tasks = self.newest_first(slot);
         let was_rejected = |task: &&Task| task.status.phase == Phase::Rejected && is_current(self.service, task);
         match tasks.first().filter(|task| task.desired == DesiredState::Running && task.status.phase != Phase::Lost) {
-            None => self.service.unplaced.is_none(),
+            None => self.service.unplaced.is_none() || (self.service.rollout.is_gated() && self.has_stand_in()),
             Some(Task { status, node, claim, .. }) => {
                 let mut expected = claim.iter().flat_map(|claim| claim.expected.keys());
                 let lacks_volume =
@@ -277,18 +288,24 @@ impl Subject<'_> {
 
     fn refused_route(&self) -> Option<Finding> {
         let refusing = Some(&self.state.alerts.refusing_upstreams).filter(|_| self.status.desired > 0)?;
-        let route = self.service.spec.ingress.iter().find(|route| refusing.contains_key(&route.upstream(self.key)))?;
+        let routed = self.state.ingress.services.get(self.key)?;
+        let (route, backend, since) = routed.routes.iter().find_map(|route| {
+            let (backend, upstream) = routed.backend(self.key, route);
+            Some((route, backend, *refusing.get(&upstream)?))
+        })?;
         let tls = if route.options.backend_ca.is_some() { " with a certificate of its `backend_ca`" } else { "" };
-        let hint = format!(
-            "see `stack logs {}`; it must listen on 0.0.0.0{tls}, and a health check would restart it",
-            self.key
-        );
+        let hint =
+            format!("see `stack logs {backend}`; it must listen on 0.0.0.0{tls}, and a health check would restart it");
         let summary = format!("accepts no connections for {}", route.host);
-        Some(
-            self.finding(AlertKind::MissingReplicas, &summary, hint)
-                .critical_if(true)
-                .since(refusing.get(&route.upstream(self.key)).copied()),
-        )
+        Some(self.finding(AlertKind::MissingReplicas, &summary, hint).critical_if(true).since(Some(since)))
+    }
+
+    fn dead_port(&self) -> Option<Finding> {
+        let (port, target) = published_ports::dead_port(self.state, (self.key, self.service), |_| true)?;
+        let hint =
+            format!("see `stack logs {}`; it must listen on 0.0.0.0:{target}, or no longer publish that", self.key);
+        let summary = format!("accepts no connections on its published port {port}");
+        Some(self.finding(AlertKind::MissingReplicas, &summary, hint).critical_if(true))
     }
 
     fn closed_route(&self) -> Option<Finding> {
@@ -393,7 +410,10 @@ impl Subject<'_> {
         let summary = format!("does not publish port {}", self.service.withheld_ports().next()?.published?);
         let hint = format!("deploy the current files of {}, or remove it", self.key.stack);
         let finding = self.finding(AlertKind::MissingReplicas, &summary, hint);
-        Some(finding.details(["another service had that port when the cluster was restored".to_owned()]))
+        Some(
+            finding
+                .details(["that port was closed, or given to another service, after the restored backup".to_owned()]),
+        )
     }
 
     fn newer_than_backup(&self) -> Option<Finding> {

@@ -601,3 +601,28 @@ fn the_release_of_another_service_does_not_hide_a_failed_canary() {
     let [problem] = watched.problems().try_into().unwrap();
     assert_eq!(problem.summary, "shop/web is still in the update of a failed release");
 }
+
+#[test]
+fn a_dead_route_or_published_port_is_critical_also_while_a_rename_waits() {
+    let web = service("web").publish(80, Some(8080)).with(|spec| spec.ingress = vec![IngressRoute::new("a.test", 81)]);
+    for renames in [false, true] {
+        let mut watched = Watched::with(1, stack("app", [("web", web.clone())]));
+        let task = watched.cluster.active("app/web")[0].id;
+        let report = |watched: &mut Watched, port: Option<u16>| {
+            watched.cluster.say(task, |status| status.listening_ports = Some(port.into_iter().collect()));
+            let critical =
+                watched.problems().into_iter().filter(|one| one.severity == stack_model::alert::Severity::Critical);
+            critical.map(|problem| problem.summary).collect::<String>()
+        };
+        assert_eq!([report(&mut watched, None), report(&mut watched, Some(80))], ["", ""]);
+        if renames {
+            let unfit = web.clone().with(|spec| spec.placement.constraints = vec!["node.labels.a==b".parse().unwrap()]);
+            watched.cluster.deploy(stack("app", [("site", unfit)]));
+            watched.cluster.decide();
+        }
+        assert!(report(&mut watched, None).ends_with("accepts no connections on its published port 8080"));
+        assert_eq!(report(&mut watched, Some(80)), "");
+        watched.change(AlertChange::RefusingUpstreams(["app/web:81".to_owned()].into()));
+        assert!(report(&mut watched, Some(80)).ends_with("accepts no connections for a.test"));
+    }
+}

@@ -23,7 +23,7 @@ use crate::commands::detached::ReleaseVolumes;
 use crate::commands::names::{NameResolver, NameTarget, suggest_stack};
 use crate::commands::nesting;
 use crate::commands::restart::restart_rest;
-use crate::commands::route_report::{RouteReport, require_targets};
+use crate::commands::route_report::RouteReport;
 use crate::commands::shipping::Mounts;
 use crate::commands::status::warn_about_data;
 use crate::commands::unconfirmed::Unconfirmed;
@@ -57,7 +57,6 @@ pub async fn deploy(session: &Session, arguments: DeployArguments) -> Result<Exi
     let mut request = DeployRequest { prune: arguments.prune, ..asked.request };
     let name = request.spec.name.clone();
     let has_routes = request.spec.services.values().any(|service| !service.ingress.is_empty());
-    let has_ports = request.spec.services.values().any(|service| !service.ports.is_empty());
     let has_mounts = request.spec.services.values().any(|service| !service.container.mounts.is_empty());
     let choice = match (arguments.build, arguments.no_build) {
         (true, _) => Choice::All,
@@ -154,9 +153,6 @@ pub async fn deploy(session: &Session, arguments: DeployArguments) -> Result<Exi
             warn_about_data(&client, Some(name.as_str())).await;
         }
         known_volumes.report_changes(&client, name.as_str()).await;
-        if has_ports && has_releases {
-            require_targets(&client, name.as_str(), timeout.left()).await?;
-        }
     }
     if arguments.format == Format::Json {
         output::json(&response)?;

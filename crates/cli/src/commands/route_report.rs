@@ -135,19 +135,6 @@ impl RouteReport {
     }
 }
 
-/// Fails if a published port has got a target that no task listens on.
-pub async fn require_targets(client: &Client, stack: &str, time_left: Duration) -> Result<(), Failure> {
-    let view = wait(client, Some(stack), APPLY_TIMEOUT.min(time_left), |_| true).await?;
-    let Some(target) = view.refused_targets.first() else { return Ok(()) };
-    output::progress(&format!("waiting for {target} to accept connections"));
-    let timeout = LISTEN_TIMEOUT.to_duration().min(time_left);
-    let view = wait(client, Some(stack), timeout, |view| view.refused_targets.is_empty()).await?;
-    let Some(target) = view.refused_targets.first() else { return Ok(()) };
-    let message = format!("a published port does not work: no task of its new target {target} accepts connections");
-    Err(Failure::new(ExitCode::NotConverged, message)
-        .with_hint("`ports` must suit the container, which must listen on 0.0.0.0; a slow start needs a health check"))
-}
-
 fn unserved(view: &RouteView) -> Option<String> {
     if let Some(wildcard) = view.served_by.as_ref().filter(|former| former.starts_with('*')) {
         return Some(format!("{} stays with `{wildcard}` until all routes of its name can be served", view.url));

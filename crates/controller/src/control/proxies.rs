@@ -133,8 +133,8 @@ impl Step for RouteProbes {
             .flat_map(|report| std::mem::take(&mut report.failing_services))
             .collect();
         let (mut suspects, mut refusing, mut working) = (BTreeMap::new(), BTreeSet::new(), BTreeMap::new());
-        for (key, _, route) in state.ingress.routes() {
-            let upstream = route.upstream(key);
+        for (key, routed, route) in state.ingress.routes() {
+            let (key, upstream) = routed.backend(key, route);
             // Only a successful probe ends a problem, not the lack of a backend.
             refusing.extend(known.get(&upstream).cloned());
             let times = state.tasks_of(key).filter(|task| task.is_active()).filter_map(|task| task.ready_since);

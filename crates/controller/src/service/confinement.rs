@@ -300,7 +300,9 @@ impl Limits<'_> {
         // A volume may have placeholders after a dot. `volume` checks the names that they can give.
         let start = name.split_once("{{").map(|(start, _)| start);
         if start.is_some_and(|start| {
-            kind != ObjectKind::Volume || !start.contains('.') || owners::has_unowned_volume(self.state, start)
+            kind != ObjectKind::Volume
+                || !start.contains('.')
+                || super::free_names::has_unowned_volume(self.state, start)
         }) {
             return Some(Exception::any(kind.exception()));
         }
@@ -311,7 +313,7 @@ impl Limits<'_> {
             None if is_external => kind != ObjectKind::Volume,
             None => {
                 name.starts_with(&format!("{}_", self.stack))
-                    || owners::claimants(self.state, kind, name).contains(self.stack)
+                    || super::free_names::claimants(self.state, kind, name).contains(self.stack)
             }
         };
         (!is_permitted).then(|| Exception::of(kind.exception(), name))

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use stack_api::examination::{Finding, Verdict};
+use stack_impact::backup_schedules;
 use stack_model::schedule::stamp;
 use stack_model::{Node, Timestamp};
 use stack_planner::volumes::{backups, copies, groups, inventory, location, services, standby};
@@ -89,11 +90,11 @@ pub(super) fn of_cluster(state: &State, now: Timestamp) -> Vec<Finding> {
             "`stack volume ls` shows the age of the last complete copy",
         ))
     });
-    let impossible = backups::impossible(state).map(|(name, reason)| {
+    let impossible = backup_schedules::impossible(state).map(|(name, reason)| {
         let text = format!("volume {name} is not backed up: {reason}");
         Finding::of("backup", Verdict::Failure, text, "remove its `x-stack-backup`, and back it up another way")
     });
-    let overruled = backups::overruled(state).into_iter().map(|found| {
+    let overruled = backup_schedules::overruled(state).into_iter().map(|found| {
         let (text, remedy) = found.describe();
         Finding::of("backup", Verdict::Failure, text, remedy)
     });

@@ -143,7 +143,7 @@ impl Context {
         let is_free = |name: &String| {
             owners::owner(state, kind, name).is_none()
                 && !owners::exists(state, kind, name)
-                && owners::claimants(state, kind, name).contains(stack)
+                && super::free_names::claimants(state, kind, name).contains(stack)
         };
         let names = images.iter().filter_map(|image| Some(written_name(state, &image.parse().ok()?)));
         let names: BTreeSet<String> = names.filter(is_free).collect();

@@ -20,7 +20,7 @@ use stack_planner::ingress::{self, AcmeAccount, IngressChange};
 use stack_planner::{Command, State, protocol};
 
 use super::session::{LONG_POLL_TIMEOUT, long_poll, only_the_leader};
-use super::{Context, Failure, admission, route_ports};
+use super::{Context, Failure, admission};
 use crate::control::proxies;
 use crate::control::wakeups::Scope;
 
@@ -107,7 +107,6 @@ pub async fn show(context: &Context, query: StackQuery) -> Result<IngressView, F
             DnsProvider::Command { program } | DnsProvider::Client { program } => program.display().to_string(),
         }),
         internal_ca: ingress.internal_ca.as_deref().and_then(x509::public_part),
-        refused_targets: route_ports::refused_targets(context, &state, stack).await,
     })
 }
 

@@ -29,6 +29,7 @@ pub mod doctor;
 mod doctor_volumes;
 mod error;
 pub mod events;
+mod free_names;
 pub mod history;
 mod hosts;
 mod image_access;

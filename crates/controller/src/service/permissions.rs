@@ -194,7 +194,7 @@ impl Context {
         if owners::owner(&state, kind, name).is_some() || owners::exists(&state, kind, name) {
             return self.require_object(&state, Right::Deploy, kind, name);
         }
-        let claimants = owners::claimants(&state, kind, name);
+        let claimants = super::free_names::claimants(&state, kind, name);
         let own = claimants.iter().find(|stack| principal.may(Right::Deploy, Some(stack.as_str())));
         let Some(stack) = own.or_else(|| claimants.first().filter(|stack| state.stacks.contains_key(*stack))) else {
             let message =

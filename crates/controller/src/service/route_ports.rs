@@ -1,5 +1,4 @@
-//! Probes running tasks for the changes that no rollout holds back: a URL or a published port that now leads to a closed port, or
-//! in the wrong protocol.
+//! Probes running tasks for the changes that no rollout holds back: a URL that now leads to a closed port, or in the wrong protocol.
 
 use std::cell::LazyCell;
 use std::collections::BTreeMap;
@@ -10,11 +9,10 @@ use stack_api::ingress::{ProxyRequest, ProxyStatus, TaskProbe};
 use stack_api::{ErrorCode, routes};
 use stack_model::ingress::{IngressRoute, serving_route};
 use stack_model::node::PROTOCOL_0_4;
-use stack_model::{Node, ServiceKey, StackName, StackSpec, Task};
+use stack_model::{Node, ServiceKey, StackSpec, Task};
 use stack_planner::ingress::RoutedService;
-use stack_planner::rollout::listeners;
 use stack_planner::volumes::reconciliation::is_same_spec;
-use stack_planner::{Command, State, is_current};
+use stack_planner::{Command, State};
 
 use super::ingress_checks::routes_of;
 use super::{Context, Failure, admission};
@@ -100,36 +98,6 @@ fn endpoint<'a>(state: &'a State, task: &Task, port: u16) -> Option<(&'a Node, S
 async fn all_refuse(context: &Context, tasks: Vec<(&Node, TaskProbe)>) -> bool {
     let probes: Vec<_> = tasks.into_iter().map(|(node, probe)| accepts(context, node, probe)).collect();
     join_all(probes).await.into_iter().flatten().max() == Some(false)
-}
-
-/// Pure. The probes for each target that the last change of the stack, or of a service, gave to a published port.
-fn published_targets<'a>(state: &'a State, stack: &StackName) -> BTreeMap<String, Vec<(&'a Node, TaskProbe)>> {
-    let mut targets = BTreeMap::new();
-    let before =
-        state.stacks.get(stack).and_then(|stack| stack.versions.iter().rev().find_map(|one| one.spec.as_ref()));
-    for (key, service) in state.services_of(stack).filter(|(_, service)| !service.removing) {
-        let own = service.previous.iter().map(|old| &*old.spec);
-        let former = own.chain(before.iter().flat_map(|spec| spec.services.values()));
-        for port in former.flat_map(|old| listeners::changed_targets(old, &service.spec)) {
-            let serves = |task: &&Task| task.is_active() && task.status.ready && is_current(service, task);
-            let endpoints = state.tasks_of(key).filter(serves).filter_map(|task| endpoint(state, task, port));
-            let probes = endpoints.map(|(node, address)| (node, TaskProbe { address, protocol: None, ca: None }));
-            targets.insert(format!("{key}:{port}"), probes.take(MAX_PROBES).collect());
-        }
-    }
-    targets
-}
-
-/// An update that stops all replicas first does not wait for them.
-pub(super) async fn refused_targets(context: &Context, state: &State, stack: Option<&str>) -> Vec<String> {
-    let Some(stack) = stack.and_then(|name| name.parse().ok()).filter(|stack| context.sees(Some(stack))) else {
-        return Vec::new();
-    };
-    let mut checks = Vec::new();
-    for (target, tasks) in published_targets(state, &stack) {
-        checks.push(async move { all_refuse(context, tasks).await.then_some(target) });
-    }
-    join_all(checks).await.into_iter().flatten().collect()
 }
 
 async fn accepts(context: &Context, node: &Node, probe: TaskProbe) -> Option<bool> {

@@ -163,7 +163,7 @@ pub async fn reconcile(context: &Context, mut host: HostState) -> Result<Written
     }
     context.control.heard(node);
     if !context.store.state().controllers_support(PROTOCOL_0_4) {
-        host.report.omit_copy_details();
+        host.report.omit_newer_fields();
     }
     // Finished tasks make up most of an assignment and would bloat the entry.
     host.assignment.tasks.retain(|_, assigned| assigned.desired == DesiredState::Running);
@@ -222,7 +222,7 @@ pub async fn report(context: &Context, mut report: Report) -> Result<Written, Fa
     only_the_leader(context)?;
     report.inventory.take_if(|_| !is_reporting(&context.store.state(), report.node));
     if !context.store.state().controllers_support(PROTOCOL_0_4) {
-        report.omit_copy_details();
+        report.omit_newer_fields();
     }
     context.control.heard(report.node);
     Ok(written(context.control.report(report).await?))

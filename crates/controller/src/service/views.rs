@@ -8,6 +8,7 @@ use stack_api::views::{
 };
 use stack_model::spec::{PublishedPort, RestartCondition};
 use stack_model::{Node, NodeId, NodeRole, Readiness, ServiceKey, StackName, Task};
+use stack_planner::rollout::published_ports;
 use stack_planner::{Service, Stack, State, UpdateState, is_current, service_status};
 
 use crate::store::membership::Membership;
@@ -86,8 +87,9 @@ fn ports(ports: &[PublishedPort]) -> Vec<String> {
 
 pub(super) fn service(state: &State, key: &ServiceKey, service: &Service) -> ServiceView {
     let status = service_status(state, key);
+    let dead = published_ports::dead_port(state, (key, service), |task| task.service == *key);
     let (update, update_reason) = match service.rollout.update().map(|update| update.state) {
-        None => (None, None),
+        None => (None, dead.map(|(port, _)| format!("no task listens for its published port {port}"))),
         Some(UpdateState::Rolling) if service.rollout.is_paused() => {
             (Some("rolling"), Some("paused by an operator".to_owned()))
         }
@@ -109,7 +111,7 @@ pub(super) fn service(state: &State, key: &ServiceKey, service: &Service) -> Ser
         ready: status.as_ref().map_or(0, |status| status.ready),
         updated: status.as_ref().map_or(0, |status| status.updated),
         failed: status.as_ref().map_or(0, |status| status.failed),
-        converged: status.as_ref().is_some_and(|status| status.converged),
+        converged: status.as_ref().is_some_and(|status| status.converged) && dead.is_none(),
         removing: service.removing,
         update: update.map(str::to_owned),
         update_reason,

@@ -277,10 +277,6 @@ fn condition(rule: Message, condition: &Condition, known: &mut MatchedFamily) ->
         Condition::DestinationNotIn(family, set) => {
             is_in(destination(of_family(rule, *family, known), *family, 0), set, 0, false)
         }
-        Condition::PortIn(set) => is_in(protocol_and_port(rule), set, 0, true),
-        Condition::PortAtNotIn(family, set) => {
-            is_in(destination(protocol_and_port(of_family(rule, *family, known)), *family, 2), set, 0, false)
-        }
         Condition::DestinationIsLocal => {
             // Look up the route type of the destination address.
             let rule = expression(rule, "fib", |data| data.with(1, register(Some(0))).with(2, be(3)).with(3, be(2)));
@@ -321,8 +317,14 @@ fn action(rule: Message, action: &Action, known: &mut MatchedFamily) -> Message 
             let rule = choose(rule, *family, *choice, *count, after_address(*family));
             translate(look_up(rule, map, 0, Some(0)), *family, None)
         }
-        Action::TranslatePort { family, map, count, choice } => {
-            let rule = choose(protocol_and_port(of_family(rule, *family, known)), *family, *choice, *count, 2);
+        Action::LookUpPortAt(family, map) => {
+            look_up(destination(protocol_and_port(of_family(rule, *family, known)), *family, 2), map, 0, TO_VERDICT)
+        }
+        Action::TranslatePort { family, by_address, map, count, choice } => {
+            let rule = protocol_and_port(of_family(rule, *family, known));
+            let (rule, next) =
+                if *by_address { (destination(rule, *family, 2), 2 + after_address(*family)) } else { (rule, 2) };
+            let rule = choose(rule, *family, *choice, *count, next);
             translate(look_up(rule, map, 0, Some(0)), *family, Some(after_address(*family)))
         }
     }

@@ -192,10 +192,6 @@ pub enum Condition {
     DestinationIn(AddressFamily, &'static str),
     /// The destination is not in this set.
     DestinationNotIn(AddressFamily, &'static str),
-    /// The protocol and destination port are in this set.
-    PortIn(&'static str),
-    /// The protocol, destination port and destination address are not in this set.
-    PortAtNotIn(AddressFamily, &'static str),
     /// The destination is a local address.
     DestinationIsLocal,
     Family(AddressFamily),
@@ -245,6 +241,8 @@ pub enum Action {
     LookUpDestination(AddressFamily, &'static str),
     /// Jumps (`goto`) to the chain that this map holds for the protocol and destination port.
     LookUpPort(&'static str),
+    /// The same, with the destination address as the last part of the key.
+    LookUpPortAt(AddressFamily, &'static str),
     /// DNAT to the address that this map has for the destination address and an index below `count`.
     TranslateAddress {
         family: AddressFamily,
@@ -258,6 +256,8 @@ pub enum Action {
     /// DNAT to the address and port that this map has for the protocol, the port and an index below `count`.
     TranslatePort {
         family: AddressFamily,
+        /// The key has the destination address before the index.
+        by_address: bool,
         /// Maps a protocol, a port and an index to an address and a port.
         map: &'static str,
         /// The number of backends.

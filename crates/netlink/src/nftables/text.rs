@@ -112,10 +112,6 @@ impl fmt::Display for Condition {
             Self::Destination(net) => write!(formatter, "{} daddr {net}", family(net)),
             Self::DestinationIn(family, set) => write!(formatter, "{family} daddr @{set}"),
             Self::DestinationNotIn(family, set) => write!(formatter, "{family} daddr != @{set}"),
-            Self::PortIn(set) => write!(formatter, "meta l4proto . th dport @{set}"),
-            Self::PortAtNotIn(family, set) => {
-                write!(formatter, "meta l4proto . th dport . {family} daddr != @{set}")
-            }
             Self::DestinationIsLocal => formatter.write_str("fib daddr type local"),
             Self::Family(AddressFamily::Ipv4) => formatter.write_str("meta nfproto ipv4"),
             Self::Family(AddressFamily::Ipv6) => formatter.write_str("meta nfproto ipv6"),
@@ -157,9 +153,13 @@ impl fmt::Display for Action {
             Self::TranslateAddress { family, map, count, choice } => {
                 write!(formatter, "dnat {family} to {family} daddr . {} map @{map}", choice.text(*family, *count))
             }
-            Self::TranslatePort { family, map, count, choice } => {
+            Self::LookUpPortAt(family, map) => {
+                write!(formatter, "meta l4proto . th dport . {family} daddr vmap @{map}")
+            }
+            Self::TranslatePort { family, by_address, map, count, choice } => {
+                let address = if *by_address { format!(" . {family} daddr") } else { String::new() };
                 let chosen = choice.text(*family, *count);
-                write!(formatter, "dnat {family} to meta l4proto . th dport . {chosen} map @{map}")
+                write!(formatter, "dnat {family} to meta l4proto . th dport{address} . {chosen} map @{map}")
             }
         }
     }

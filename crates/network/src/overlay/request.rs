@@ -259,8 +259,8 @@ impl Overlays {
                 let other = other.to_owned();
                 return Err(fail(OverlayErrorReason::IdentifierTwice { vni: network.vni, other }));
             }
-            for &Ingress { port, protocol, .. } in &network.ingress {
-                if !published.insert((protocol, port)) {
+            for &Ingress { port, protocol, host_ip, .. } in &network.ingress {
+                if !published.insert((protocol, port, host_ip)) {
                     return Err(fail(OverlayErrorReason::IngressTwice { port, protocol }));
                 }
             }

@@ -44,12 +44,9 @@ const TASKS: [&str; 2] = ["tasks4", "tasks6"];
 /// The sets of local tasks behind published ports. One set per address family.
 const LOCAL: [&str; 2] = ["local4", "local6"];
 
-/// Ports that are published only on specific host addresses.
-const RESTRICTED: &str = "restricted";
-/// The host address and port pairs on which restricted ports are reachable. One set per address family.
-const ALLOWED: [&str; 2] = ["allowed4", "allowed6"];
-
-const STICKY_CHAIN: &str = "sticky";
+/// As [`PUBLISHED`] and [`TASKS`], for ports on one address of the host. It follows the port in their keys.
+const PUBLISHED_AT: [&str; 2] = ["published_at4", "published_at6"];
+const TASKS_AT: [&str; 2] = ["tasks_at4", "tasks_at6"];
 
 /// The loopback subnet. Bridges route it so that `127.0.0.1:PORT` works on the host.
 const LOOPBACK: IpNet = IpNet::V4(Ipv4Net::new_assert(Ipv4Addr::new(127, 0, 0, 0), 8));
@@ -122,8 +119,8 @@ fn maps(
         ports: [ports4, ports6],
         tasks: [tasks4, tasks6],
         local: [local4, local6],
-        restricted,
-        allowed: [allowed4, allowed6],
+        ports_at: [ports_at4, ports_at6],
+        tasks_at: [tasks_at4, tasks_at6],
         ..
     } = published;
     let map = |name, key, value, elements| Map { name, key, value, elements };
@@ -138,9 +135,20 @@ fn maps(
         map(PEERS[1], &[PartType::Ipv6], set.clone(), peers(AddressFamily::Ipv6)),
         map(LOCAL[0], &[PartType::Ipv4], set.clone(), local4),
         map(LOCAL[1], &[PartType::Ipv6], set.clone(), local6),
-        map(RESTRICTED, port, set.clone(), restricted),
-        map(ALLOWED[0], &[PartType::Protocol, PartType::Port, PartType::Ipv4], set.clone(), allowed4),
-        map(ALLOWED[1], &[PartType::Protocol, PartType::Port, PartType::Ipv6], set.clone(), allowed6),
+        map(PUBLISHED_AT[0], &[PartType::Protocol, PartType::Port, PartType::Ipv4], ValueType::Chain, ports_at4),
+        map(
+            TASKS_AT[0],
+            &[PartType::Protocol, PartType::Port, PartType::Ipv4, PartType::Number],
+            ValueType::Data(&[PartType::Ipv4, PartType::Port]),
+            tasks_at4,
+        ),
+        map(PUBLISHED_AT[1], &[PartType::Protocol, PartType::Port, PartType::Ipv6], ValueType::Chain, ports_at6),
+        map(
+            TASKS_AT[1],
+            &[PartType::Protocol, PartType::Port, PartType::Ipv6, PartType::Number],
+            ValueType::Data(&[PartType::Ipv6, PartType::Port]),
+            tasks_at6,
+        ),
         map(PUBLISHED[0], port, ValueType::Chain, ports4),
         map(PUBLISHED[1], port, ValueType::Chain, ports6),
         map(TASKS[0], numbered, ValueType::Data(&[PartType::Ipv4, PartType::Port]), tasks4),
@@ -158,10 +166,42 @@ struct Published {
     ports: [BTreeMap<Key, Value>; 2],
     tasks: [BTreeMap<Key, Value>; 2],
     local: [BTreeMap<Key, Value>; 2],
-    restricted: BTreeMap<Key, Value>,
-    allowed: [BTreeMap<Key, Value>; 2],
-    counts: BTreeSet<u32>,
+    ports_at: [BTreeMap<Key, Value>; 2],
+    tasks_at: [BTreeMap<Key, Value>; 2],
+    balancers: BTreeSet<Balancer>,
+}
+
+/// A chain that chooses a backend. All ports of one kind share it.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Balancer {
+    by_address: bool,
     sticky: bool,
+    count: u32,
+}
+
+impl Balancer {
+    fn name(self) -> String {
+        let suffix = if self.by_address { "-at" } else { "" };
+        if self.sticky { format!("sticky{suffix}") } else { format!("among-{}{suffix}", self.count) }
+    }
+
+    fn chain(self) -> Chain {
+        let Self { by_address, sticky, count } = self;
+        let maps = if by_address { TASKS_AT } else { TASKS };
+        let choice = if sticky { Choice::Source } else { Choice::Random };
+        let action = |family: AddressFamily| Action::TranslatePort {
+            family,
+            by_address,
+            map: maps[family as usize],
+            count,
+            choice,
+        };
+        Chain {
+            name: self.name(),
+            hook: None,
+            rules: AddressFamily::BOTH.map(|family| rule([], action(family))).into(),
+        }
+    }
 }
 
 fn of_family(addresses: &[IpAddr], family: AddressFamily) -> BTreeSet<IpAddr> {
@@ -178,55 +218,37 @@ impl Ingress {
 
 impl Published {
     fn add(&mut self, ingress: &Ingress) {
-        if let Some(address) = ingress.host_ip {
-            let port = vec![Part::Protocol(ingress.protocol.number()), Part::Port(ingress.port)];
-            let mut with_address = port.clone();
-            with_address.push(Part::from(address));
-            self.restricted.insert(port, Value::Member);
-            self.allowed[AddressFamily::of(address) as usize].insert(with_address, Value::Member);
-        }
-        for family in AddressFamily::BOTH {
+        let Ingress { host_ip, sticky, .. } = *ingress;
+        let (ports, backends) = if host_ip.is_some() {
+            (&mut self.ports_at, &mut self.tasks_at)
+        } else {
+            (&mut self.ports, &mut self.tasks)
+        };
+        for family in host_ip.map_or(AddressFamily::BOTH.into(), |address| vec![AddressFamily::of(address)]) {
             let index = family as usize;
             let local = of_family(&ingress.local, family);
             self.local[index].extend(local.into_iter().map(|address| (vec![Part::from(address)], Value::Member)));
-            let tasks: Vec<IpAddr> = ingress.tasks(family).into_iter().collect();
-            let Ok(count @ 1..) = u32::try_from(tasks.len()) else { continue };
-            let (chain, slots): (String, Vec<IpAddr>) = if ingress.sticky {
-                self.sticky = true;
-                (STICKY_CHAIN.to_owned(), (0..STICKY_SLOTS).filter_map(|slot| sticky_backend(slot, &tasks)).collect())
-            } else {
-                self.counts.insert(count);
-                (chain_name(count), tasks)
-            };
-            let port = vec![Part::Protocol(ingress.protocol.number()), Part::Port(ingress.port)];
+            let mut slots: Vec<IpAddr> = ingress.tasks(family).into_iter().collect();
+            if sticky {
+                slots = (0..STICKY_SLOTS).filter_map(|slot| sticky_backend(slot, &slots)).collect();
+            }
+            let Ok(count @ 1..) = u32::try_from(slots.len()) else { continue };
+            let balancer = Balancer { by_address: host_ip.is_some(), sticky, count };
+            self.balancers.insert(balancer);
+            let mut port = vec![Part::Protocol(ingress.protocol.number()), Part::Port(ingress.port)];
+            port.extend(host_ip.map(Part::from));
             for (number, task) in (0..).zip(slots) {
                 let mut key = port.clone();
                 key.push(Part::Number(number));
-                self.tasks[index].insert(key, Value::Data(vec![Part::from(task), Part::Port(ingress.target)]));
+                backends[index].insert(key, Value::Data(vec![Part::from(task), Part::Port(ingress.target)]));
             }
-            self.ports[index].insert(port, Value::Goto(chain));
+            ports[index].insert(port, Value::Goto(balancer.name()));
         }
     }
 
     fn chains(&self) -> Vec<Chain> {
-        let chain = |name, count, choice| Chain {
-            name,
-            hook: None,
-            rules: AddressFamily::BOTH
-                .map(|family| rule([], Action::TranslatePort { family, map: TASKS[family as usize], count, choice }))
-                .into(),
-        };
-        let mut chains: Vec<Chain> =
-            self.counts.iter().map(|&count| chain(chain_name(count), count, Choice::Random)).collect();
-        if self.sticky {
-            chains.push(chain(STICKY_CHAIN.to_owned(), STICKY_SLOTS, Choice::Source));
-        }
-        chains
+        self.balancers.iter().map(|balancer| balancer.chain()).collect()
     }
-}
-
-fn chain_name(count: u32) -> String {
-    format!("among-{count}")
 }
 
 fn is_any_encrypted(networks: &[(String, &OverlayNetwork)]) -> bool {
@@ -280,15 +302,14 @@ fn leaving_rules(config: &OverlayConfig, networks: &[(String, &OverlayNetwork)])
 }
 
 fn published_rules() -> Vec<Rule> {
-    let elsewhere = AddressFamily::BOTH.map(|family| {
-        let not_there = Condition::PortAtNotIn(family, ALLOWED[family as usize]);
-        rule([Condition::PortIn(RESTRICTED), not_there], Action::Accept)
+    let on_one_address = AddressFamily::BOTH.map(|family| {
+        rule([Condition::DestinationIsLocal], Action::LookUpPortAt(family, PUBLISHED_AT[family as usize]))
     });
     let published = AddressFamily::BOTH.map(|family| {
         let conditions = [Condition::DestinationIsLocal, Condition::Family(family)];
         rule(conditions, Action::LookUpPort(PUBLISHED[family as usize]))
     });
-    elsewhere.into_iter().chain(published).collect()
+    on_one_address.into_iter().chain(published).collect()
 }
 
 fn masquerade_rules(networks: &[(String, &OverlayNetwork)]) -> Vec<Rule> {

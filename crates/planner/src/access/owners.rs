@@ -79,29 +79,10 @@ pub fn exists(state: &State, kind: ObjectKind, name: &str) -> bool {
     }
 }
 
-/// Whether a volume whose name has this start belongs to no stack.
-#[must_use]
-pub fn has_unowned_volume(state: &State, start: &str) -> bool {
-    let similar = state
-        .inventories
-        .values()
-        .flat_map(|all| all.range(start.to_owned()..).take_while(|(name, _)| name.starts_with(start)));
-    similar.into_iter().any(|(name, _)| owner(state, ObjectKind::Volume, name).is_none())
-}
-
 /// The stacks that a name could belong to, shortest first: `shop` and `shop-eu` for `shop-eu-web`.
 pub fn prefixes(kind: ObjectKind, name: &str) -> Vec<StackName> {
     let name = if kind == ObjectKind::Image { path_of_name(name) } else { name.to_owned() };
     name.match_indices(['-', '_', '/']).filter_map(|(end, _)| name[..end].parse().ok()).collect()
-}
-
-/// The stacks that may claim a free name: the longest existing one of its [`prefixes`], and longer ones. The first deploy of
-/// `shop-eu` builds `shop-eu-web` before that stack exists, and `shop` may belong to another team.
-#[must_use]
-pub fn claimants(state: &State, kind: ObjectKind, name: &str) -> Vec<StackName> {
-    let mut all = prefixes(kind, name);
-    let existing = all.iter().rposition(|stack| state.stacks.contains_key(stack));
-    all.split_off(existing.unwrap_or(0))
 }
 
 /// Whether a volume's data may be somewhere else than in its own directory.

@@ -53,7 +53,7 @@ pub(super) fn reconcile(state: &mut State, host: HostState) -> bool {
     take_report(state, &host.report);
     volumes::unverified::record(state, node, &known_copies);
     if state.controllers_support(PROTOCOL_0_4) {
-        super::restored_ports::settle(state, node);
+        super::restored_ports::settle(state, &host, is_ahead);
     }
     let is_decided = |task: &&Task| state.reconciliation.as_ref().is_some_and(|found| found.is_decided(&task.service));
     let late = state.tasks_on(node).filter(|task| task.is_active() && !were_active.contains(&task.id));
@@ -346,6 +346,7 @@ fn add_service(state: &mut State, host: &HostState, assigned: &AssignedTask) -> 
         removing: false,
         versions: Vec::new(),
         lock: None,
+        served_ports: Default::default(),
     });
     if stack.removing {
         return None;

@@ -71,6 +71,7 @@ pub fn recover_without_controllers(state: &mut State, now: Timestamp, survivor: 
             .filter(|previous| !previous.pending.is_empty())
             .map_or(backup, |previous| previous.backup);
         state.reconciliation = Some(Reconciliation {
+            closed_ports: Default::default(),
             backup,
             resumed: revision,
             pending,

@@ -1,32 +1,38 @@
-//! Pure. A published port that went to another service after the restored backup stays with that one.
+//! Pure. A published port that went to another service after the restored backup stays with that one. One that was closed stays so.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use stack_model::spec::PublishedPort;
-use stack_model::{NodeId, ServiceKey, Task};
+use stack_model::spec::{PublishMode, PublishedPort};
+use stack_model::{HostState, ServiceKey, Task};
 
 use crate::networks::ports::exclude;
+use crate::networks::publishing;
 use crate::state::{Service, State};
 use crate::volumes::reconciliation::Reconciliation;
 
 impl Service {
-    /// The ports of its version that it does not publish, because another service had them at a restore.
+    /// The ports of its version that it does not publish, because it had lost them before a restore.
     pub fn withheld_ports(&self) -> impl Iterator<Item = &PublishedPort> {
         self.task_spec.ports.iter().filter(|port| !self.is_sidecar() && !self.spec.ports.contains(port))
     }
 }
 
 /// Runs after the report of each host. It starts from the declared ports, so the order of the reports does not matter.
-pub(super) fn settle(state: &mut State, reporter: NodeId) {
+pub(super) fn settle(state: &mut State, host: &HostState, is_ahead: bool) {
+    if is_ahead && host.assignment.networks.keys().all(|name| host.services.contains_key(name)) {
+        let closed = closed_ports(state, host);
+        state.reconciliation.iter_mut().for_each(|found| found.closed_ports.extend(closed.clone()));
+    }
     let Some(mut found) = state.reconciliation.clone() else { return };
-    found.pending.remove(&reporter);
+    found.pending.remove(&host.assignment.node);
     let undecided = state.services.iter().filter(|(key, service)| {
         !(service.task_spec.ports.is_empty() || service.removing || service.is_sidecar() || found.is_decided(key))
     });
     let (placeholders, restored): (Vec<_>, Vec<_>) =
         undecided.map(|(key, _)| key.clone()).partition(|key| state.is_placeholder(key));
     for key in &restored {
-        withhold(state, key, |state, port| has_moved(state, key, port, &found));
+        withhold(state, key, |state, port| is_lost(state, key, port, &found));
     }
     for key in &placeholders {
         withhold(state, key, |state, port| {
@@ -36,13 +42,39 @@ pub(super) fn settle(state: &mut State, reporter: NodeId) {
     }
 }
 
-fn has_moved(state: &State, key: &ServiceKey, port: &PublishedPort, found: &Reconciliation) -> bool {
+/// Every host knows the ports of the mesh, and those in `host` mode of the services on its networks.
+fn closed_ports(state: &State, host: &HostState) -> Vec<(ServiceKey, u16)> {
+    let (mut open, mut closed) = (BTreeMap::<_, Vec<_>>::new(), Vec::new());
+    for (key, later) in host.services.values().flatten() {
+        later
+            .published
+            .iter()
+            .for_each(|port| open.entry((&key.stack, port.published)).or_default().push(port.host_ip));
+    }
+    for (key, service) in state.services.iter() {
+        for network in service.task_spec.networks.keys() {
+            let is_known =
+                |port: &PublishedPort| port.mode == PublishMode::Ingress || host.services.contains_key(network);
+            for port in publishing::published(state, network, key).into_iter().filter(is_known) {
+                let mut addresses = open.get(&(&key.stack, port.published)).into_iter().flatten();
+                let is_open =
+                    addresses.any(|later| *later == port.host_ip || later.is_none_or(|ip| ip.is_unspecified()));
+                closed.extend(port.published.filter(|_| !is_open).map(|number| (key.clone(), number)));
+            }
+        }
+    }
+    closed
+}
+
+fn is_lost(state: &State, key: &ServiceKey, port: &PublishedPort, found: &Reconciliation) -> bool {
     let has_port = |task: &&Task| task.spec.ports.iter().any(|own| exclude(own, port));
     let has_run_on =
         |task: &Task| task.is_active() && task.revision < found.resumed && !found.pending.contains(&task.node);
     // Within a stack, the old version serves until the new one can.
     let has_taken = |task: &Task| task.service != *key && (task.status.ready || task.service.stack != key.stack);
-    state.newer_tasks().filter(has_port).any(has_taken) && !state.tasks_of(key).filter(has_port).any(has_run_on)
+    let is_closed = port.published.is_some_and(|number| found.closed_ports.contains(&(key.clone(), number)));
+    (is_closed || state.newer_tasks().filter(has_port).any(has_taken))
+        && !state.tasks_of(key).filter(has_port).any(has_run_on)
 }
 
 fn withhold(state: &mut State, key: &ServiceKey, is_taken: impl Fn(&State, &PublishedPort) -> bool) {

@@ -16,6 +16,7 @@ use crate::rejected::Rejected;
 use crate::release::history::{self, NewVersion};
 use crate::release::{self, ReleaseOptions};
 use crate::rollout::machine::Rollout;
+use crate::rollout::published_ports;
 use crate::rollout::verdict::{self, Verdict};
 use crate::rollout::{can_roll_back, sidecars, stable};
 use crate::state::{PreviousVersion, Service, Stack, State};
@@ -213,8 +214,10 @@ fn store_stack(state: &mut State, deploy: Deploy, entry: &Entry) -> Result<Appli
     };
     let (versions, lock) =
         before.as_ref().map(|stack| (stack.versions.clone(), stack.lock.clone())).unwrap_or_default();
+    let served_ports = before.as_ref().map(|old| published_ports::inherited(state, old)).unwrap_or_default();
     let spec = Arc::new(spec);
-    let stack = Stack { spec, origin, revision, created_at, updated_at: now, removing: false, versions, lock };
+    let stack =
+        Stack { spec, origin, revision, created_at, updated_at: now, removing: false, versions, lock, served_ports };
     state.stacks.insert(name.clone(), stack);
     if let Some(new_version) = new_version {
         history::note(state, &name, before.as_ref(), entry, new_version);

@@ -86,7 +86,8 @@ impl EarlierRoutes {
     }
 
     /// How its tasks get the requests of a present route.
-    fn for_route(&self, state: &State, stack: &StackName, new: &IngressRoute) -> Option<OlderTasks> {
+    #[must_use]
+    pub fn for_route(&self, state: &State, stack: &StackName, new: &IngressRoute) -> Option<OlderTasks> {
         let routes = self.routes.iter().filter(|old| old.port.is_some() && kind(old) == kind(new));
         let serving = |host: &str| {
             let with_redirects = self.routes.iter().filter(|old| kind(old) == kind(new));
@@ -105,16 +106,6 @@ impl EarlierRoutes {
             route.options.backend_ca.as_ref().and_then(|name| state.contents.get(self.roots.get(name)?)).cloned();
         Some(OlderTasks { tasks: self.tasks.clone(), route, backend_ca })
     }
-}
-
-#[must_use]
-pub fn older_tasks(
-    state: &State,
-    stack: &StackName,
-    earlier: &[EarlierRoutes],
-    route: &IngressRoute,
-) -> Vec<OlderTasks> {
-    earlier.iter().filter_map(|earlier| earlier.for_route(state, stack, route)).collect()
 }
 
 /// A route with the local redirects of the version that serves it.

@@ -1,5 +1,5 @@
 //! Pure. While another task serves a route, a new task is ready only once it accepts connections on the route's port.
-//! The same holds for a published port that gets another target, also in another service.
+//! The same holds for a published port that has a listener or gets another target, also in another service.
 
 use std::collections::BTreeSet;
 
@@ -8,7 +8,7 @@ use stack_model::node::PROTOCOL_0_4;
 use stack_model::spec::Protocol;
 use stack_model::{NodeId, ServiceSpec, Task};
 
-use super::policy;
+use super::{policy, published_ports};
 use crate::state::{Service, State};
 use crate::volumes::groups::Member;
 
@@ -32,8 +32,10 @@ pub(crate) fn awaited_ports(
             let old = giver.rollout.stable().map(|stable| &stable.spec).or(giver.removing.then_some(&giver.spec))?;
             (if other == key { is_served } else { state.tasks_of(other).any(|task| serves(&task)) }).then_some(old)
         });
-    let targets =
-        givers.flat_map(|old| changed_targets(old, &service.spec)).map(|port| AwaitedPort { port, protocol: None });
+    let targets = givers.flat_map(|old| changed_targets(old, &service.spec));
+    let targets = targets
+        .chain(published_ports::awaited(state, (key, service), is_served))
+        .map(|port| AwaitedPort { port, protocol: None });
     let Some(routed) = state.ingress.services.get(key) else { return targets.collect() };
     let routes = routed.routes.iter().filter(|route| {
         let giver = routed.predecessor(route).map(|old| &old.service).filter(|giver| *giver != key);
@@ -52,7 +54,7 @@ pub(crate) fn awaited_ports(
 }
 
 /// The container ports that published TCP ports have moved to.
-pub fn changed_targets(old: &ServiceSpec, new: &ServiceSpec) -> impl Iterator<Item = u16> {
+fn changed_targets(old: &ServiceSpec, new: &ServiceSpec) -> impl Iterator<Item = u16> {
     let old = || old.ports.iter();
     let tcp = new.ports.iter().filter(|new| new.protocol == Protocol::Tcp && new.published.is_some());
     let kept = tcp.filter(move |new| old().any(|old| (old.published, old.protocol) == (new.published, new.protocol)));

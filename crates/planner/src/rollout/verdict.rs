@@ -12,6 +12,7 @@ use stack_model::{DesiredState, Exit, Milliseconds, Phase, ServiceKey, ServiceNa
 use crate::names::{because, located, node_name, task_name};
 use crate::partners::sibling;
 use crate::rollout::machine::Rollout;
+use crate::rollout::published_ports::dead_port;
 use crate::rollout::status::{ServiceStatus, status_of};
 use crate::rollout::{former_slots, gates, is_current, listeners, stable, transfers};
 use crate::state::{Service, Stack, State};
@@ -76,12 +77,21 @@ pub fn evaluate(state: &State, stack: &Stack, now: Timestamp) -> Option<Evaluati
         let is_probed = release.atomic && service.spec.ingress.iter().any(|route| route.redirect.is_none());
         let serving = last_ready(state, key, service).filter(|_| is_probed).map(|ready| ready.max(version.time));
         let refusing = serving.and_then(|serving| Some(refuses_since(state, key, service, version.time)?.max(serving)));
+        let dead = dead_port(state, (key, service), |task| task.service == *key && is_current(service, task));
+        let dead = dead.and_then(|(port, target)| {
+            let deadline = last_ready(state, key, service)?.max(version.time) + LISTEN_TIMEOUT;
+            Some((format!("0.0.0.0:{target}, the target of its published port {port}"), deadline))
+        });
         let problem = if service.removing || (service.stopped && is_automatic_rollback) {
             None
         } else if service.stopped || is_scaled_away {
             Some(format!("{name} was stopped before its release ended"))
         } else if refusing.is_some_and(|since| since + LISTEN_TIMEOUT <= now) {
             Some(format!("no task of {name} accepts connections on the port and in the protocol of its route"))
+        } else if let Some((address, _)) = dead.as_ref().filter(|(_, deadline)| *deadline <= now) {
+            Some(format!(
+                "{name} no longer listens on {address}; correct `ports`, or cover a slow start with a health check"
+            ))
         } else {
             failed_update(name, service, release.atomic)
                 .or_else(|| former_version(state, key, service))
@@ -110,10 +120,13 @@ pub fn evaluate(state: &State, stack: &Stack, now: Timestamp) -> Option<Evaluati
         } else if refusing.is_some() || serving.is_some_and(|since| since + FIRST_PROBE > now) {
             wake_times.extend(serving.map(|since| since + FIRST_PROBE).filter(|end| *end > now));
             reasons.push(format!("{name} must accept connections for its routes"));
+        } else if let Some((address, _)) = &dead {
+            reasons.push(format!("{name} must listen on {address}"));
         } else {
             continue;
         }
         wake_times.extend(refusing.map(|since| since + LISTEN_TIMEOUT).filter(|end| *end > now));
+        wake_times.extend(dead.map(|(_, deadline)| deadline).filter(|end| *end > now));
         unproven.insert(name.clone());
     }
     let Some((name, service, mut reason)) = failure else {
@@ -164,6 +177,7 @@ pub(crate) fn late_evidence(state: &State, stack: &Stack) -> LateEvidence {
             && (status.desired > 0 || service.runs.is_some())
             && service.rollout == Rollout::Complete
             && refuses_since(state, key, service, Timestamp(0)).is_none()
+            && dead_port(state, (key, service), |task| task.service == **key).is_none()
             && !stable::has_lost_its_update(state, key, service)
             && current_tasks(state, key, service).filter(|task| task.is_active()).all(is_steady)
     };

@@ -29,7 +29,7 @@ pub(crate) fn local_volumes(spec: &TaskSpec, slot: Slot) -> impl Iterator<Item =
 }
 
 /// Whether a volume backs a relative mount that begins with files from the client.
-pub(crate) fn is_shipped(spec: &TaskSpec, name: &str) -> bool {
+pub fn is_shipped(spec: &TaskSpec, name: &str) -> bool {
     let is_named = |key: &String| spec.volumes.get(key).is_some_and(|volume| volume.name.as_deref() == Some(name));
     spec.container.relative_mounts.iter().any(|(key, mount)| !mount.is_for_data() && is_named(key))
 }
@@ -160,7 +160,7 @@ pub(crate) fn host_paths(spec: &TaskSpec) -> impl Iterator<Item = Cow<'_, str>> 
 }
 
 /// The task specs that a service may run, with those of its sidecars. After a failed release, the stable version keeps running.
-pub(crate) fn versions<'a>(state: &State, service: &'a Service) -> impl Iterator<Item = &'a TaskSpec> + use<'a> {
+pub fn versions<'a>(state: &State, service: &'a Service) -> impl Iterator<Item = &'a TaskSpec> + use<'a> {
     let stable = service.rollout.stable().filter(|_| state.controllers_support(PROTOCOL_0_4));
     std::iter::once(&*service.task_spec)
         .chain(stable.map(|stable| &*stable.task_spec))

@@ -176,3 +176,59 @@ fn a_new_target_is_also_awaited_in_another_service_and_in_host_mode() {
         assert_eq!(crate::releases::outcomes(&cluster).pop(), Some(stack_model::release::ReleaseOutcome::Failed));
     }
 }
+
+/// The active tasks of a service report their listeners.
+fn listen(cluster: &mut Cluster, service: &str, ports: &[u16]) {
+    for task in cluster.active(service) {
+        cluster.say(task.id, |status| status.listening_ports = Some(ports.iter().copied().collect()));
+    }
+}
+
+#[test]
+fn the_published_ports_that_have_listeners_are_awaited() {
+    let web = |image| {
+        let ftp = (2000..2010).fold(service(image), |web, port| web.publish(port, Some(port)));
+        ftp.start_first().publish(80, Some(8080)).publish(5005, Some(5005))
+    };
+    for (name, new) in [("web", web("web:2")), ("site", web("web:2")), ("web", web("web:1").replicas(2))] {
+        let mut cluster = deployed(2, stack("app", [("web", web("web:1"))]));
+        listen(&mut cluster, "app/web", &[80, 2003]);
+        cluster.deploy(stack("app", [(name, new)]));
+        cluster.decide();
+        let task = cluster.active(&format!("app/{name}")).into_iter().max_by_key(|task| task.revision).unwrap();
+        assert_eq!(ports(&task), [80]);
+    }
+}
+
+#[test]
+fn a_port_with_a_new_number_is_awaited_like_its_old_one() {
+    let web = |target, number| service("web").start_first().publish(target, number).publish(5005, Some(5005));
+    for (name, target, number) in [("web", 80, Some(8081)), ("site", 80, Some(8081)), ("web", 81, None)] {
+        let mut cluster = deployed(2, stack("app", [("web", web(80, Some(8080)))]));
+        listen(&mut cluster, "app/web", &[80]);
+        cluster.deploy(stack("app", [(name, web(target, number))]));
+        cluster.decide();
+        let task = cluster.active(&format!("app/{name}")).into_iter().max_by_key(|task| task.revision).unwrap();
+        assert_eq!(ports(&task), [target]);
+    }
+}
+
+#[test]
+fn a_release_that_stops_first_fails_if_a_published_port_loses_its_listener() {
+    use stack_model::release::ReleaseOutcome::{Failed, Succeeded};
+    let file = |name, image| stack("app", [(name, service(image).publish(80, Some(8080)))]);
+    for name in ["web", "site"] {
+        for (old, new, outcome) in [(&[80][..], &[][..], Failed), (&[80], &[80], Succeeded), (&[], &[], Succeeded)] {
+            let mut cluster = deployed(1, file("web", "web:1"));
+            listen(&mut cluster, "app/web", old);
+            cluster.deploy(file(name, "web:2"));
+            for _ in 0..70 {
+                cluster.decide();
+                cluster.follow_assignments();
+                listen(&mut cluster, &format!("app/{name}"), new);
+                cluster.pass(1000);
+            }
+            assert_eq!(crate::releases::outcomes(&cluster).pop(), Some(outcome), "{name} {old:?} {new:?}");
+        }
+    }
+}

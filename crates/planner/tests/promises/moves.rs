@@ -1,11 +1,11 @@
 //! A volume moves with its task, and no two nodes run a task with it.
 
+use stack_impact::host_volumes::only_on;
 use stack_model::spec::{Mount, MountSource, VolumeSpec};
 use stack_model::{Availability, Readiness, StackSpec};
 use stack_planner::Command;
 use stack_planner::plan::volume_steps::{VolumeStep, steps};
 use stack_planner::volumes::carrying::plan_move;
-use stack_planner::volumes::copies::only_on;
 use stack_planner::volumes::moves::VolumeChange;
 use stack_testkit::cluster::{Cluster, node};
 use stack_testkit::specs::{Service, service, stack};

@@ -62,11 +62,27 @@ fn restored(old: &StackSpec, new: &StackSpec, order: [u64; 2]) -> Cluster {
         let assignment = assignment(&lost, node);
         let tasks = lost.tasks_on(node).map(|task| (task.id, task.status.clone())).collect();
         let report = Report { node, generation: assignment.generation, tasks, inventory: None };
-        let host = Box::new(HostState { assignment, services: BTreeMap::new(), report });
-        cluster.must(Command::Reconcile { host });
+        let of_network = |name: &String| (name.clone(), network_document(&lost, name).unwrap().services);
+        let services: BTreeMap<_, _> = assignment.networks.keys().map(of_network).collect();
+        cluster.must(Command::Reconcile { host: Box::new(HostState { assignment, services, report }) });
     }
     cluster.settle_over_time();
     cluster
+}
+
+#[test]
+fn a_port_that_was_closed_after_the_backup_stays_closed_until_a_deploy() {
+    // No task of the new version is left.
+    let file = |db: stack_testkit::specs::Service| stack("app", [("db", db), ("web", service("web").replicas(2))]);
+    let public = service("db").publish(5432, Some(5432));
+    let local = public.clone().with(|spec| spec.ports[0].host_ip = Some([127, 0, 0, 1].into()));
+    for (new, is_open) in [(service("db"), false), (local, false), (public.clone(), true)] {
+        let mut cluster = restored(&file(public.clone()), &file(new.replicas(0)), [1, 2]);
+        assert_eq!((cluster.ready("app/db"), !publishers(&cluster).is_empty()), (1, is_open));
+        cluster.deploy(file(public.clone()));
+        cluster.settle_over_time();
+        assert_eq!(publishers(&cluster), ["app/db"]);
+    }
 }
 
 /// The services that have a serving task behind a published port.

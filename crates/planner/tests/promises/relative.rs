@@ -141,7 +141,7 @@ fn the_copy_of_a_lost_replica_is_kept_if_only_another_one_has_reported_a_write()
     cluster.set_readiness(home, Readiness::Down);
     cluster.settle_over_time();
     assert_eq!(Vec::from_iter(copies::stranded(&cluster.state).flat_map(|found| found.nodes)), [first.node]);
-    assert_eq!(Vec::from_iter(copies::only_on(&cluster.state, first.node)), ["shop_html"]);
+    assert_eq!(Vec::from_iter(stack_impact::host_volumes::only_on(&cluster.state, first.node)), ["shop_html"]);
 }
 
 #[test]

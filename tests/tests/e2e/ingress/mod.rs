@@ -414,6 +414,36 @@ fn a_published_port_changes_its_mode_beside_the_old_task_and_a_dead_target_fails
     cluster.wait("the new version", || serves("2"));
 
     let (code, output) = deploy(&cluster, &file("2", "{update_config: {order: stop-first}}", "'8300:81'"));
-    assert!(code == 4 && output.contains("its new target shop/web:81"), "{output}");
+    assert!(code == 4 && output.contains("web no longer listens on 0.0.0.0:81"), "{output}");
+    assert_eq!(cluster.json(&["services", "shop"])[0]["converged"], false);
+    cluster.down();
+}
+
+#[test]
+fn a_port_is_published_on_the_addresses_of_several_hosts_and_by_several_services() {
+    let cluster = cluster(2, 1, &[]);
+    let [one, two] = ["node1", "node2"].map(|host| cluster.host(host).address.to_string());
+    let pinned =
+        "{placement: {constraints: [node.hostname == node1]}, update_config: {order: start-first, monitor: 1s}}";
+    let file = |version, addresses: &[&str]| {
+        let ports = Vec::from_iter(addresses.iter().map(|address| format!("{address}:8300:8080")));
+        shop(version, pinned, &[], &format!("    ports: {ports:?}\n"))
+    };
+    let serves = |versions: [&str; 2]| {
+        cluster.wait("the versions", || {
+            let pages = ["node1", "node2"].map(|host| curl(&cluster, host, &["http://shop.test:8300/"]));
+            (pages == versions).then_some(()).ok_or_else(|| pages.join(", "))
+        });
+    };
+    deploy_ok(&cluster, &file("1", &["0.0.0.0"]));
+    deploy_ok(&cluster, &file("2", &[&one, &two]));
+    serves(["2", "2"]);
+    deploy_ok(&cluster, &file("3", &[&one]));
+    let blog = file("4", &[&two]).replace("name: shop", "name: blog");
+    deploy_ok(&cluster, &blog);
+    serves(["3", "4"]);
+    let (code, output) = deploy(&cluster, &file("5", &["192.0.2.9"]));
+    assert!(code == 4 && output.contains("no such address"), "{output}");
+    serves(["3", "4"]);
     cluster.down();
 }

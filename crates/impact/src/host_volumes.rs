@@ -1,0 +1,42 @@
+//! Pure. The volumes that depend on one node.
+
+use stack_model::{NodeId, ServiceKey, Slot};
+use stack_planner::State;
+use stack_planner::volumes::copies::{deployed_users, irreplaceable, names};
+use stack_planner::volumes::{inventory, is_shipped, spec, templates, versions};
+
+/// The volumes that the removal of a node would lose data of.
+pub fn only_on(state: &State, node: NodeId) -> impl Iterator<Item = &str> {
+    let is_there = move |name: &&str| {
+        inventory::reported(state, name, node).is_some()
+            || state.volumes.get(*name).is_some_and(|volume| volume.copies().any(|copy| copy.node == node))
+    };
+    names(state).into_iter().filter(is_there).filter(move |name| irreplaceable(state, name).contains(&node))
+}
+
+/// The volumes with files that belong to a node and not to the cluster, and whether a deployed service needs each of them.
+pub fn of_host(state: &State, node: NodeId) -> impl Iterator<Item = (&str, bool)> {
+    let (names, reported) = (names(state), state.inventories.get(&node).into_iter().flatten());
+    let with_files = reported.filter(move |(name, _)| !inventory::is_empty(state, name, node));
+    with_files.filter_map(move |(name, copy)| {
+        let (users, spec) = (deployed_users(state, name), spec(state, name));
+        if let Some(anonymous) = &copy.anonymous {
+            return matches!(anonymous.mount.slot, Slot::Node(_)).then_some((name.as_str(), !users.is_empty()));
+        }
+        let has_files = users.iter().any(|(_, service, _)| versions(state, service).any(|spec| is_shipped(spec, name)));
+        let is_data = !has_files && spec.is_none_or(|volume| volume.is_local() && !volume.start_empty);
+        let is_needed = || !users.is_empty() || templates::user_on(state, name, node).is_some();
+        (is_data && !names.contains(name.as_str())).then(|| (name.as_str(), is_needed()))
+    })
+}
+
+/// The volumes on a node whose data is from replicas, and that a global service now mounts. No task waits for them.
+pub fn inherited_by_global(state: &State, node: NodeId) -> impl Iterator<Item = (&str, &ServiceKey)> {
+    let reported = state.inventories.get(&node).into_iter().flat_map(|copies| copies.keys());
+    let recorded = reported.filter(move |name| state.volumes.get(*name).is_some_and(|volume| volume.is_on(node)));
+    recorded.filter_map(|name| {
+        let (key, ..) =
+            deployed_users(state, name).into_iter().find(|(_, service, _)| service.spec.mode.slots().is_none())?;
+        Some((name.as_str(), key))
+    })
+}
