@@ -1,9 +1,9 @@
-//! Pure. The volumes that depend on one node.
+//! Pure. The volumes that depend on one node, and those that a stack has left on its nodes.
 
-use stack_model::{NodeId, ServiceKey, Slot};
+use stack_model::{NodeId, ServiceKey, Slot, StackName};
 use stack_planner::State;
 use stack_planner::volumes::copies::{deployed_users, irreplaceable, names};
-use stack_planner::volumes::{inventory, is_shipped, spec, templates, versions};
+use stack_planner::volumes::{inventory, is_host_path, is_shipped, spec, templates, versions};
 
 /// The volumes that the removal of a node would lose data of.
 pub fn only_on(state: &State, node: NodeId) -> impl Iterator<Item = &str> {
@@ -39,4 +39,13 @@ pub fn inherited_by_global(state: &State, node: NodeId) -> impl Iterator<Item = 
             deployed_users(state, name).into_iter().find(|(_, service, _)| service.spec.mode.slots().is_none())?;
         Some((name.as_str(), key))
     })
+}
+
+/// The named volumes that services of a stack have used, and that no service mounts now.
+pub fn left_by<'a>(state: &'a State, stack: &'a StackName) -> impl Iterator<Item = &'a str> {
+    let of_stack = state
+        .volumes
+        .iter()
+        .filter(|(name, volume)| !is_host_path(name) && volume.services().any(|key| key.stack == *stack));
+    of_stack.map(|(name, _)| name.as_str()).filter(|name| deployed_users(state, name).is_empty())
 }

@@ -11,6 +11,7 @@ use crate::id::{NodeId, TaskId};
 use crate::inventory::Inventory;
 use crate::name::ServiceKey;
 use crate::network::NetworkService;
+use crate::spec::Protocol;
 use crate::task::Phase;
 use crate::time::{Milliseconds, Timestamp};
 
@@ -65,9 +66,9 @@ pub struct TaskStatus {
     /// The task has refused one of its awaited ports for a minute.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub listen_timed_out: bool,
-    /// The targets of its published TCP ports that have a listener, except on loopback. `None` if that is unknown.
+    /// The targets of its published ports that have a listener, except on loopback. `None` if that is unknown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub listening_ports: Option<BTreeSet<u16>>,
+    pub listening_ports: Option<BTreeSet<Port>>,
     /// The full names of the volumes behind the task's relative mounts that a container on this host has written to.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub written_volumes: BTreeSet<String>,
@@ -79,6 +80,25 @@ pub struct TaskStatus {
     pub host_paths: BTreeMap<String, bool>,
     /// When `phase` or `ready` last changed, by the host's clock.
     pub since: Timestamp,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
+pub struct Port {
+    pub number: u16,
+    pub protocol: Protocol,
+}
+
+impl Port {
+    #[must_use]
+    pub const fn tcp(number: u16) -> Self {
+        Self { number, protocol: Protocol::Tcp }
+    }
+}
+
+impl std::fmt::Display for Port {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(formatter, "{}/{}", self.number, self.protocol.as_str())
+    }
 }
 
 /// One exit of a task's container. The times are from its host's clock.

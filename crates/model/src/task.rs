@@ -16,6 +16,7 @@ use crate::ingress::AwaitedPort;
 use crate::inventory::VolumeClaim;
 use crate::name::{RequestId, ServiceKey, ServiceName};
 use crate::network::Draining;
+use crate::report::Port;
 use crate::report::TaskStatus;
 use crate::spec::{ContainerSpec, NetworkAttachment, Protocol, PublishedPort, Resources, RestartPolicy, VolumeSpec};
 use crate::time::Timestamp;
@@ -135,20 +136,20 @@ const fn is_zero(number: &u64) -> bool {
 }
 
 impl TaskSpec {
-    /// The published TCP ports whose listeners hosts report, each with its target. Those of a range, as for passive FTP, come and go.
-    pub fn watched_ports(&self) -> impl Iterator<Item = (u16, u16)> {
+    /// The published ports whose listeners hosts report, each with its target. Those of a range, as for passive FTP, come and go.
+    pub fn watched_ports(&self) -> impl Iterator<Item = (Port, Port)> {
         const MIN_RANGE: usize = 5;
         let own = if self.container.sidecar.is_none() { &self.ports[..] } else { &[] };
         let runs = own.chunk_by(|one, next| one.target.checked_add(1) == Some(next.target));
-        let tcp = runs.filter(|run| run.len() < MIN_RANGE).flatten().filter(|port| port.protocol == Protocol::Tcp);
-        tcp.filter_map(|port| Some((port.published?, port.target)))
+        let single = runs.filter(|run| run.len() < MIN_RANGE).flatten().filter(|port| port.protocol != Protocol::Sctp);
+        single.filter_map(|port| Some((port.host_port()?, port.target_port())))
     }
 }
 
 impl Task {
     /// Whether it has a listener behind a published port. `None` if it lacks that port, or if its host has not reported it.
     #[must_use]
-    pub fn listens_for(&self, published: u16) -> Option<bool> {
+    pub fn listens_for(&self, published: Port) -> Option<bool> {
         let listening = self.status.listening_ports.as_ref()?;
         self.spec.watched_ports().find(|(port, _)| *port == published).map(|(_, target)| listening.contains(&target))
     }

@@ -162,9 +162,9 @@ pub struct Stack {
     /// While it is set, the stack accepts no releases and cannot be removed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lock: Option<StackLock>,
-    /// Its published TCP ports that have had a listener.
+    /// Its published ports that have had a listener.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub served_ports: BTreeSet<u16>,
+    pub served_ports: BTreeSet<stack_model::report::Port>,
 }
 
 /// A service and its planner state.

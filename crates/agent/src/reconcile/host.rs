@@ -9,6 +9,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use stack_model::ingress::BackendProtocol;
 use stack_model::inventory::Inventory;
+use stack_model::report::Port;
 use stack_model::{Health, TaskId, Timestamp};
 
 use crate::reconcile::networks::HostNetworks;
@@ -24,7 +25,7 @@ pub struct Observed {
     /// For each task, the worst fault of its awaited ports. The reconcile loop adds them.
     pub port_faults: BTreeMap<TaskId, (PortFault, u16)>,
     /// See [`stack_model::TaskStatus::listening_ports`]. The reconcile loop adds them.
-    pub listening_ports: BTreeMap<TaskId, BTreeSet<u16>>,
+    pub listening_ports: BTreeMap<TaskId, BTreeSet<Port>>,
 }
 
 /// The worst comes last.
@@ -126,11 +127,11 @@ pub trait Host: Send + Sync + 'static {
         protocol: Option<&BackendProtocol>,
     ) -> impl Future<Output = Option<PortFault>> + Send;
 
-    /// By pid, the TCP ports with a listener in its network namespace, except on loopback. Each result may have the given age.
+    /// By pid, the TCP and UDP ports with a listener in its network namespace, except on loopback. Each result may have the given age.
     fn listening_ports(
         &self,
         _max_ages: BTreeMap<u32, Duration>,
-    ) -> impl Future<Output = BTreeMap<u32, BTreeSet<u16>>> + Send {
+    ) -> impl Future<Output = BTreeMap<u32, BTreeSet<Port>>> + Send {
         std::future::ready(BTreeMap::new())
     }
 

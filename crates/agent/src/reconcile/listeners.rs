@@ -5,7 +5,8 @@ use std::net::SocketAddr;
 
 use futures::future::join_all;
 use stack_model::ingress::BackendProtocol;
-use stack_model::report::LISTEN_TIMEOUT;
+use stack_model::report::{LISTEN_TIMEOUT, Port};
+use stack_model::spec::Protocol;
 use stack_model::{Assignment, DesiredState, Health, Milliseconds, Report, TaskId, Timestamp};
 
 use crate::reconcile::host::{Host, Observed, ObservedState, PortFault};
@@ -32,7 +33,7 @@ pub(super) fn pending(want: &Assignment, have: &Observed, memory: &Memory) -> Ve
             && assigned.desired == DesiredState::Running
             && !memory.of(*task).has_listened
         {
-            for awaited in &assigned.awaited_ports {
+            for awaited in assigned.awaited_ports.iter().filter(|awaited| !awaited.is_udp) {
                 pending.push((*task, SocketAddr::new(*address, awaited.port), awaited.protocol.clone()));
             }
         }
@@ -70,9 +71,14 @@ pub(super) fn require(
     now: Timestamp,
 ) -> Option<Timestamp> {
     let awaiting = want.tasks.iter().filter(|(_, assigned)| !assigned.awaited_ports.is_empty());
-    let probes = awaiting.filter_map(|(task, _)| {
+    let probes = awaiting.filter_map(|(task, assigned)| {
         let (status, memory) = (report.tasks.get_mut(task)?, memory.tasks.entry(*task).or_default());
-        let fault = have.port_faults.get(task).copied().filter(|_| status.ready);
+        let bound = have.listening_ports.get(task).filter(|_| !memory.has_listened);
+        let unbound = assigned.awaited_ports.iter().filter(|awaited| awaited.is_udp).find(|awaited| {
+            bound.is_some_and(|bound| !bound.contains(&Port { number: awaited.port, protocol: Protocol::Udp }))
+        });
+        let fault = unbound.map(|awaited| (PortFault::Refused, awaited.port));
+        let fault = fault.or_else(|| have.port_faults.get(task).copied()).filter(|_| status.ready);
         let is_silent = matches!(fault, Some((PortFault::Silent, _)));
         memory.silent_since = is_silent.then(|| memory.silent_since.unwrap_or(now));
         let is_tolerated = memory.silent_since.is_some_and(|since| now.since(since) >= MAX_SILENCE);

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use stack_model::report::LISTEN_TIMEOUT;
+use stack_model::report::{LISTEN_TIMEOUT, Port};
 use stack_model::{Assignment, Milliseconds, Report, TaskId, Timestamp};
 
 use super::host::{Host, Observed, ObservedState};
@@ -13,7 +13,7 @@ const MAX_INTERVAL: Milliseconds = Milliseconds::from_seconds(5);
 pub(super) struct Scan {
     task: TaskId,
     pid: u32,
-    targets: BTreeSet<u16>,
+    targets: BTreeSet<Port>,
     /// Of its process.
     age: Milliseconds,
 }
@@ -35,7 +35,7 @@ pub(super) fn scans(want: &Assignment, have: &Observed, now: Timestamp) -> Vec<S
     scans.filter(|scan| !scan.targets.is_empty()).collect()
 }
 
-pub(super) async fn listening(host: &impl Host, scans: &[Scan]) -> BTreeMap<TaskId, BTreeSet<u16>> {
+pub(super) async fn listening(host: &impl Host, scans: &[Scan]) -> BTreeMap<TaskId, BTreeSet<Port>> {
     let found =
         host.listening_ports(scans.iter().map(|scan| (scan.pid, scan.interval().to_duration())).collect()).await;
     scans.iter().filter_map(|scan| Some((scan.task, found.get(&scan.pid)? & &scan.targets))).collect()

@@ -18,6 +18,7 @@ use stack_model::alert::DiskUsage;
 use stack_model::ingress::BackendProtocol;
 use stack_model::inventory::AnonymousVolume;
 use stack_model::lifecycle::Hook;
+use stack_model::report::Port;
 use stack_model::spec::{Image, PullPolicy};
 use stack_model::{AssignedTask, Health, NodeId, RegistryCredential, TaskId, Timestamp, registry_of};
 use stack_network::dns::Layer;
@@ -434,7 +435,7 @@ impl Host for EngineHost {
         mismatch.map_or(Some(PortFault::Silent), |is_mismatch| is_mismatch.then_some(PortFault::Mismatch))
     }
 
-    async fn listening_ports(&self, max_ages: BTreeMap<u32, Duration>) -> BTreeMap<u32, BTreeSet<u16>> {
+    async fn listening_ports(&self, max_ages: BTreeMap<u32, Duration>) -> BTreeMap<u32, BTreeSet<Port>> {
         self.sockets.ports(max_ages).await
     }
 

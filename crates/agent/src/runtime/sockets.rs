@@ -1,4 +1,4 @@
-//! Finds the listening TCP sockets of containers without connecting: servers log aborted connections, and MySQL blocks their source.
+//! Finds the listening sockets of containers without connecting: servers log aborted connections, and MySQL blocks their source.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -7,17 +7,20 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use stack_model::report::Port;
+use stack_model::spec::Protocol;
 
-/// `TCP_LISTEN` in `/proc/net/tcp`.
-const LISTEN: &str = "0A";
+const TCP_LISTEN: u8 = 10;
+/// The state of a UDP socket without a peer.
+const TCP_CLOSE: u8 = 7;
 
 /// By pid, each with the time of its scan. The kernel visits the connections of the whole host for one.
 #[derive(Default)]
-pub(super) struct ListeningSockets(Mutex<BTreeMap<u32, (Instant, BTreeSet<u16>)>>);
+pub(super) struct ListeningSockets(Mutex<BTreeMap<u32, (Instant, BTreeSet<Port>)>>);
 
 impl ListeningSockets {
     /// See [`crate::reconcile::host::Host::listening_ports`].
-    pub(super) async fn ports(&self, max_ages: BTreeMap<u32, Duration>) -> BTreeMap<u32, BTreeSet<u16>> {
+    pub(super) async fn ports(&self, max_ages: BTreeMap<u32, Duration>) -> BTreeMap<u32, BTreeSet<Port>> {
         let mut known = std::mem::take(&mut *self.0.lock());
         known.retain(|pid, _| max_ages.contains_key(pid));
         for (pid, max_age) in max_ages {
@@ -33,25 +36,32 @@ impl ListeningSockets {
     }
 }
 
-fn scan(pid: u32) -> io::Result<BTreeSet<u16>> {
+fn scan(pid: u32) -> io::Result<BTreeSet<Port>> {
     let mut ports = BTreeSet::new();
-    // A kernel may lack IPv6.
-    let tables = [Some(File::open(format!("/proc/{pid}/net/tcp"))?), File::open(format!("/proc/{pid}/net/tcp6")).ok()];
-    for table in tables.into_iter().flatten() {
-        for line in BufReader::new(table).lines().skip(1) {
-            // Listening sockets come first.
-            let Some((address, port)) = listener(&line?) else { break };
-            ports.extend((!address.to_canonical().is_loopback()).then_some(port));
+    for (protocol, state) in [(Protocol::Tcp, TCP_LISTEN), (Protocol::Udp, TCP_CLOSE)] {
+        let path = format!("/proc/{pid}/net/{}", protocol.as_str());
+        // A kernel may lack IPv6.
+        for table in [File::open(&path)?].into_iter().chain(File::open(path + "6")) {
+            for line in BufReader::new(table).lines().skip(1) {
+                match listener(&line?, state) {
+                    Some((address, number)) if !address.to_canonical().is_loopback() => {
+                        _ = ports.insert(Port { number, protocol })
+                    }
+                    // Its listening sockets come first.
+                    None if protocol == Protocol::Tcp => break,
+                    _ => {}
+                }
+            }
         }
     }
     Ok(ports)
 }
 
 /// Pure. An address consists of 32-bit words in native byte order.
-fn listener(line: &str) -> Option<(IpAddr, u16)> {
+fn listener(line: &str, state: u8) -> Option<(IpAddr, u16)> {
     let mut fields = line.split_whitespace();
     let (address, port) = fields.nth(1)?.split_once(':')?;
-    fields.nth(1).filter(|state| *state == LISTEN)?;
+    fields.nth(1).filter(|found| u8::from_str_radix(found, 16) == Ok(state))?;
     let mut bytes = Vec::new();
     for start in (0..address.len()).step_by(8) {
         bytes.extend(u32::from_str_radix(address.get(start..start + 8)?, 16).ok()?.to_ne_bytes());
@@ -70,14 +80,15 @@ mod tests {
     #[test]
     #[cfg(target_endian = "little")]
     fn only_listening_sockets_are_parsed() {
-        let parse = |local: &str, state: &str| listener(&format!("   0: {local}:1F90 00000000:0000 {state} 0:0"));
+        let parse =
+            |local: &str, state: &str| listener(&format!("   0: {local}:1F90 00000000:0000 {state} 0:0"), TCP_LISTEN);
         for (local, address) in [
             ("00000000", "0.0.0.0"),
             ("0100007F", "127.0.0.1"),
             ("00000000000000000000000001000000", "::1"),
             ("0000000000000000FFFF00000100007F", "::ffff:127.0.0.1"),
         ] {
-            assert_eq!((parse(local, LISTEN), parse(local, "01")), (Some((address.parse().unwrap(), 8080)), None));
+            assert_eq!((parse(local, "0A"), parse(local, "01")), (Some((address.parse().unwrap(), 8080)), None));
         }
     }
 }

@@ -407,7 +407,10 @@ impl Subject<'_> {
     }
 
     fn withheld_port(&self) -> Option<Finding> {
-        let summary = format!("does not publish port {}", self.service.withheld_ports().next()?.published?);
+        let ports =
+            Vec::from_iter(self.service.withheld_ports().filter_map(|port| Some(port.host_port()?.to_string())));
+        ports.first()?;
+        let summary = format!("does not publish port {}", ports.join(", "));
         let hint = format!("deploy the current files of {}, or remove it", self.key.stack);
         let finding = self.finding(AlertKind::MissingReplicas, &summary, hint);
         Some(

@@ -10,6 +10,7 @@ use stack_model::alert::{AlertReceiver, DiskUsage, Problem, ReceiverSecret, Webh
 use stack_model::ingress::IngressRoute;
 use stack_model::inventory::{Inventory, StandbyCopy, VolumeIdentity};
 use stack_model::job::JobSchedule;
+use stack_model::report::Port;
 use stack_model::spec::{BackupSpec, RestartCondition, RestartPolicy, StandbySpec};
 use stack_model::{Availability, Content, Exit, Health, Milliseconds, Phase, Readiness, Report, StackSpec, Timestamp};
 use stack_planner::Command;
@@ -609,7 +610,9 @@ fn a_dead_route_or_published_port_is_critical_also_while_a_rename_waits() {
         let mut watched = Watched::with(1, stack("app", [("web", web.clone())]));
         let task = watched.cluster.active("app/web")[0].id;
         let report = |watched: &mut Watched, port: Option<u16>| {
-            watched.cluster.say(task, |status| status.listening_ports = Some(port.into_iter().collect()));
+            watched
+                .cluster
+                .say(task, |status| status.listening_ports = Some(port.map(Port::tcp).into_iter().collect()));
             let critical =
                 watched.problems().into_iter().filter(|one| one.severity == stack_model::alert::Severity::Critical);
             critical.map(|problem| problem.summary).collect::<String>()
@@ -620,7 +623,7 @@ fn a_dead_route_or_published_port_is_critical_also_while_a_rename_waits() {
             watched.cluster.deploy(stack("app", [("site", unfit)]));
             watched.cluster.decide();
         }
-        assert!(report(&mut watched, None).ends_with("accepts no connections on its published port 8080"));
+        assert!(report(&mut watched, None).ends_with("accepts no connections on its published port 8080/tcp"));
         assert_eq!(report(&mut watched, Some(80)), "");
         watched.change(AlertChange::RefusingUpstreams(["app/web:81".to_owned()].into()));
         assert!(report(&mut watched, Some(80)).ends_with("accepts no connections for a.test"));

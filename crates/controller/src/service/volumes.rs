@@ -51,7 +51,7 @@ pub(super) fn keep_per_replica_data(state: &stack_planner::State, stack: &StackS
         let first = format!("{shared}.1");
         let (old, new) = if volume.per_replica { (shared, first) } else { (first, shared) };
         let is_own = services(state, &old).any(|(service, ..)| service.stack == stack.name)
-            || copies::left_by(state, &stack.name).any(|left| left == old);
+            || stack_impact::host_volumes::left_by(state, &stack.name).any(|left| left == old);
         if is_own && state.volumes.contains_key(&old) && !state.volumes.contains_key(&new) {
             let message = format!(
                 "with this change to `x-stack-per-replica`, volume `{key}` would be {new}, which is empty: its \

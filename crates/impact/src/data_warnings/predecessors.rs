@@ -20,7 +20,7 @@ pub(super) fn of_removed_stack(
     let Some(first) = empty.first() else { return Vec::new() };
     let is_mounted =
         |name: &str| after.iter().any(|new| name == new.name || name.strip_suffix(".1") == Some(&new.name));
-    let left = copies::left_by(data.state, &spec.name)
+    let left = crate::host_volumes::left_by(data.state, &spec.name)
         .filter(|name| !is_mounted(name) && sees(name) && data.of(name).is_some());
     let warning = |old: &str| {
         let reuse = format!("To use it again, mount a volume with `name: {old}`");

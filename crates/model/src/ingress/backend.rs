@@ -7,14 +7,25 @@ use utoipa::ToSchema;
 
 use super::{IngressRoute, RouteProtocol, Tls};
 use crate::ContentId;
+use crate::report::Port;
+use crate::spec::Protocol;
 
-/// A TCP port on which a task must accept connections before it first becomes ready.
+/// A port on which a task must accept connections before it first becomes ready.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct AwaitedPort {
     pub port: u16,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub protocol: Option<BackendProtocol>,
+    /// It needs a bound UDP socket instead.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_udp: bool,
+}
+
+impl From<Port> for AwaitedPort {
+    fn from(port: Port) -> Self {
+        Self { port: port.number, protocol: None, is_udp: port.protocol == Protocol::Udp }
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]

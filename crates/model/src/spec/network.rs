@@ -9,6 +9,7 @@ use stack_oci::Protocol;
 use utoipa::ToSchema;
 
 use super::is_false;
+use crate::report::Port;
 
 /// One port that hosts publish.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
@@ -34,6 +35,18 @@ pub struct PublishedPort {
     /// Prefix connections with a PROXY protocol v2 header that carries the client address. TCP only.
     #[serde(default, skip_serializing_if = "is_false")]
     pub proxy_protocol: bool,
+}
+
+impl PublishedPort {
+    #[must_use]
+    pub fn host_port(&self) -> Option<Port> {
+        Some(Port { number: self.published?, protocol: self.protocol })
+    }
+
+    #[must_use]
+    pub const fn target_port(&self) -> Port {
+        Port { number: self.target, protocol: self.protocol }
+    }
 }
 
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]

@@ -43,23 +43,23 @@ pub(super) fn settle(state: &mut State, host: &HostState, is_ahead: bool) {
 }
 
 /// Every host knows the ports of the mesh, and those in `host` mode of the services on its networks.
-fn closed_ports(state: &State, host: &HostState) -> Vec<(ServiceKey, u16)> {
+fn closed_ports(state: &State, host: &HostState) -> Vec<(ServiceKey, usize)> {
     let (mut open, mut closed) = (BTreeMap::<_, Vec<_>>::new(), Vec::new());
     for (key, later) in host.services.values().flatten() {
-        later
-            .published
-            .iter()
-            .for_each(|port| open.entry((&key.stack, port.published)).or_default().push(port.host_ip));
+        later.published.iter().for_each(|port| open.entry(port.host_port()).or_default().push((key, port.host_ip)));
     }
-    for (key, service) in state.services.iter() {
-        for network in service.task_spec.networks.keys() {
-            let is_known =
-                |port: &PublishedPort| port.mode == PublishMode::Ingress || host.services.contains_key(network);
-            for port in publishing::published(state, network, key).into_iter().filter(is_known) {
-                let mut addresses = open.get(&(&key.stack, port.published)).into_iter().flatten();
-                let is_open =
-                    addresses.any(|later| *later == port.host_ip || later.is_none_or(|ip| ip.is_unspecified()));
-                closed.extend(port.published.filter(|_| !is_open).map(|number| (key.clone(), number)));
+    for (key, Service { task_spec, .. }) in state.services.iter() {
+        // Otherwise it may have been renamed.
+        let has_stayed = || host.services.values().any(|services| services.contains_key(key));
+        for network in task_spec.networks.keys() {
+            for port in publishing::published(state, network, key) {
+                let is_open = open.get(&port.host_port()).into_iter().flatten().any(|(owner, address)| {
+                    (*owner == key || (owner.stack == key.stack && !has_stayed()))
+                        && (*address == port.host_ip || address.is_none_or(|address| address.is_unspecified()))
+                });
+                if !is_open && (port.mode == PublishMode::Ingress || host.services.contains_key(network)) {
+                    closed.extend(task_spec.ports.iter().position(|own| *own == port).map(|at| (key.clone(), at)));
+                }
             }
         }
     }
@@ -72,9 +72,11 @@ fn is_lost(state: &State, key: &ServiceKey, port: &PublishedPort, found: &Reconc
         |task: &Task| task.is_active() && task.revision < found.resumed && !found.pending.contains(&task.node);
     // Within a stack, the old version serves until the new one can.
     let has_taken = |task: &Task| task.service != *key && (task.status.ready || task.service.stack != key.stack);
-    let is_closed = port.published.is_some_and(|number| found.closed_ports.contains(&(key.clone(), number)));
-    (is_closed || state.newer_tasks().filter(has_port).any(has_taken))
-        && !state.tasks_of(key).filter(has_port).any(has_run_on)
+    let index = state.services.get(key).and_then(|service| service.task_spec.ports.iter().position(|own| own == port));
+    if index.is_some_and(|index| found.closed_ports.contains(&(key.clone(), index))) {
+        return !state.tasks_of(key).any(|task| task.spec.ports.contains(port) && has_run_on(task));
+    }
+    state.newer_tasks().filter(has_port).any(has_taken) && !state.tasks_of(key).filter(has_port).any(has_run_on)
 }
 
 fn withhold(state: &mut State, key: &ServiceKey, is_taken: impl Fn(&State, &PublishedPort) -> bool) {

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 
 use stack_model::ingress::{AwaitedPort, IngressRoute};
 use stack_model::node::PROTOCOL_0_4;
+use stack_model::report::Port;
 use stack_model::spec::Protocol;
 use stack_model::{NodeId, ServiceSpec, Task};
 
@@ -32,10 +33,8 @@ pub(crate) fn awaited_ports(
             let old = giver.rollout.stable().map(|stable| &stable.spec).or(giver.removing.then_some(&giver.spec))?;
             (if other == key { is_served } else { state.tasks_of(other).any(|task| serves(&task)) }).then_some(old)
         });
-    let targets = givers.flat_map(|old| changed_targets(old, &service.spec));
-    let targets = targets
-        .chain(published_ports::awaited(state, (key, service), is_served))
-        .map(|port| AwaitedPort { port, protocol: None });
+    let targets = givers.flat_map(|old| changed_targets(old, &service.spec)).map(Port::tcp);
+    let targets = targets.chain(published_ports::awaited(state, (key, service), is_served)).map(AwaitedPort::from);
     let Some(routed) = state.ingress.services.get(key) else { return targets.collect() };
     let routes = routed.routes.iter().filter(|route| {
         let giver = routed.predecessor(route).map(|old| &old.service).filter(|giver| *giver != key);
@@ -48,7 +47,7 @@ pub(crate) fn awaited_ports(
     // A retained route has another host name, and `awaits_former_port` knows only the declared ones.
     let declared = service.spec.ingress.iter().filter(|route| ports.contains(&route.port));
     declared
-        .filter_map(|route| Some(AwaitedPort { port: route.port?, protocol: protocol(route) }))
+        .filter_map(|route| Some(AwaitedPort { port: route.port?, protocol: protocol(route), is_udp: false }))
         .chain(targets)
         .collect()
 }

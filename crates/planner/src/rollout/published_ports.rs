@@ -1,8 +1,9 @@
-//! Pure. A published TCP port that has had a listener must keep one. Others may be unused, such as that of a debugger.
+//! Pure. A published port that has had a listener must keep one. Others may be unused, such as that of a debugger.
 
 use std::collections::BTreeSet;
 
-use stack_model::spec::PublishMode;
+use stack_model::report::Port;
+use stack_model::spec::{PublishMode, PublishedPort};
 use stack_model::{Milliseconds, Slot, Task, TaskId};
 
 use super::is_current;
@@ -12,6 +13,8 @@ use crate::volumes::groups::Member;
 
 /// A listener that appears later is opened on demand.
 const MAX_STARTUP: Milliseconds = Milliseconds::from_seconds(300);
+/// Of the present tasks, for each new one.
+const MAX_SAMPLE: usize = 16;
 
 /// Runs after a report of the task.
 pub(crate) fn record(state: &mut State, task: TaskId) -> Option<()> {
@@ -19,7 +22,7 @@ pub(crate) fn record(state: &mut State, task: TaskId) -> Option<()> {
     task.ready_since.filter(|since| state.time.since(*since) <= MAX_STARTUP)?;
     let (stack, declared) = (task.service.stack.clone(), &state.services.get(&task.service)?.task_spec);
     let ports = declared.watched_ports().map(|(port, _)| port).filter(|port| task.listens_for(*port) == Some(true));
-    let ports: BTreeSet<u16> = ports.collect();
+    let ports: BTreeSet<Port> = ports.collect();
     if !ports.is_subset(&state.stacks.get(&stack)?.served_ports) {
         state.stacks.get_mut(&stack)?.served_ports.extend(ports);
     }
@@ -27,18 +30,18 @@ pub(crate) fn record(state: &mut State, task: TaskId) -> Option<()> {
 }
 
 /// The served ports after a change of the stack. A new number takes the place of a removed one that had its target or its service.
-pub(crate) fn inherited(state: &State, before: &Stack) -> BTreeSet<u16> {
+pub(crate) fn inherited(state: &State, before: &Stack) -> BTreeSet<Port> {
     let services = || state.services_of(&before.spec.name).filter(|(_, service)| !service.removing);
-    let declared: BTreeSet<u16> =
-        services().flat_map(|(_, one)| &one.spec.ports).filter_map(|port| port.published).collect();
+    let declared: BTreeSet<Port> =
+        services().flat_map(|(_, one)| &one.spec.ports).filter_map(PublishedPort::host_port).collect();
     let (mut served, removed) = (&before.served_ports & &declared, &before.served_ports - &declared);
     let old = || before.spec.services.iter().flat_map(|(name, one)| one.ports.iter().map(move |port| (name, port)));
     for (name, lost) in
-        old().filter(|(_, port)| port.published.map_or(!removed.is_empty(), |port| removed.contains(&port)))
+        old().filter(|(_, port)| port.host_port().map_or(!removed.is_empty(), |port| removed.contains(&port)))
     {
         let all = services().flat_map(|(key, one)| one.task_spec.watched_ports().map(move |port| (key, port)));
-        let new = all.filter(|(_, (number, _))| old().all(|(_, port)| port.published != Some(*number)));
-        let ranked = new.map(|(key, (number, target))| ([target != lost.target, key.service != *name], number));
+        let new = all.filter(|(_, (number, _))| old().all(|(_, port)| port.host_port() != Some(*number)));
+        let ranked = new.map(|(key, (number, target))| ([target != lost.target_port(), key.service != *name], number));
         served.extend(ranked.filter(|(differences, _)| differences.contains(&false)).min().map(|(_, number)| number));
     }
     served
@@ -51,7 +54,7 @@ fn serving<'a>(state: &'a State, (key, _): Member<'a>) -> impl Iterator<Item = &
 }
 
 /// A published port of a service that has lost its listener in all the ready tasks that `counts` accepts, with its target.
-pub fn dead_port(state: &State, member: Member<'_>, counts: impl Fn(&Task) -> bool) -> Option<(u16, u16)> {
+pub fn dead_port(state: &State, member: Member<'_>, counts: impl Fn(&Task) -> bool) -> Option<(Port, Port)> {
     let served = &state.stacks.get(&member.0.stack)?.served_ports;
     member.1.task_spec.watched_ports().filter(|(port, _)| served.contains(port)).find(|(port, _)| {
         serving(state, member).filter(|task| counts(task)).filter_map(|task| task.listens_for(*port)).max()
@@ -60,7 +63,7 @@ pub fn dead_port(state: &State, member: Member<'_>, counts: impl Fn(&Task) -> bo
 }
 
 /// The targets of the ports that all their present tasks serve. `is_served` is false if none of the service itself will stay.
-pub(super) fn awaited(state: &State, member @ (key, service): Member<'_>, is_served: bool) -> Vec<u16> {
+pub(super) fn awaited(state: &State, member @ (key, service): Member<'_>, is_served: bool) -> Vec<Port> {
     let (spec, is_single) = (&service.task_spec, service.spec.mode.slots() == Some(1));
     // A member of a database cluster may listen only once DNS lists it, which needs readiness.
     if spec.ports.is_empty() || (!is_single && accesses(spec, Slot::Replica(1)).any(|access| access.writes)) {
@@ -80,7 +83,7 @@ pub(super) fn awaited(state: &State, member @ (key, service): Member<'_>, is_ser
             })
     };
     let ports = spec.watched_ports().filter(|&(port, _)| {
-        others().filter_map(|task| task.listens_for(port)).min().unwrap_or_else(|| is_renumbered(port))
+        others().filter_map(|task| task.listens_for(port)).take(MAX_SAMPLE).min().unwrap_or_else(|| is_renumbered(port))
     });
     // An earlier version may lack the listeners of further ports, which must not block the return to it.
     let limit = if service.rollout.is_rollback() { usize::from(service.spec.ingress.is_empty()) } else { usize::MAX };

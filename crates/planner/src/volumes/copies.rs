@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
-use stack_model::{NodeId, Phase, Readiness, ServiceKey, ServiceName, Slot, StackName, Task};
+use stack_model::{NodeId, Phase, Readiness, ServiceKey, ServiceName, Slot, Task};
 
 use super::mounts::{accesses, has, host_paths, is_host_path, is_shipped, is_unwritten, services, spec, versions};
 use super::record::{CopyState, KeptReason, Usage, Volume, VolumeCopy, VolumeKind};
@@ -324,15 +324,6 @@ pub fn former_standbys(state: &State) -> impl Iterator<Item = FormerStandby<'_>>
         let (original, _) = name.rsplit_once('.').filter(|_| is_former && deployed_users(state, name).is_empty())?;
         Some(FormerStandby { name, original, node })
     })
-}
-
-/// The named volumes that services of a stack have used, and that no service mounts now.
-pub fn left_by<'a>(state: &'a State, stack: &'a StackName) -> impl Iterator<Item = &'a str> {
-    let of_stack = state
-        .volumes
-        .iter()
-        .filter(|(name, volume)| !is_host_path(name) && volume.services().any(|key| key.stack == *stack));
-    of_stack.map(|(name, _)| name.as_str()).filter(|name| deployed_users(state, name).is_empty())
 }
 
 /// How well a volume suits services with these names: whether one of that name has used it, and how recently any has.

@@ -28,9 +28,9 @@ pub struct Reconciliation {
     /// The same as `decided_stacks`, for commands on single services.
     #[serde(default, skip_serializing_if = "OrdSet::is_empty")]
     pub decided_services: OrdSet<ServiceKey>,
-    /// The published ports of the backup that a host knows to have been closed since.
+    /// The published ports of the backup that a host knows to have been closed since, by their index in the task spec.
     #[serde(default, skip_serializing_if = "OrdSet::is_empty")]
-    pub closed_ports: OrdSet<(ServiceKey, u16)>,
+    pub closed_ports: OrdSet<(ServiceKey, usize)>,
     /// Until this time, a task that may already be running on a pending node is not started. `None` once the deadline
     /// has passed.
     pub until: Option<Timestamp>,

@@ -1,6 +1,7 @@
 //! An update replaces no further task while a new one refuses the port of its route.
 
 use stack_model::ingress::{AwaitedPort, IngressRoute, RouteProtocol};
+use stack_model::report::Port;
 use stack_model::spec::FailureAction;
 use stack_model::{Phase, StackSpec, Task};
 use stack_testkit::cluster::Cluster;
@@ -90,10 +91,7 @@ fn a_task_of_the_same_version_awaits_its_port_too() {
     cluster.scale("app/web", 2);
     cluster.decide();
     assert!(
-        cluster
-            .active("app/web")
-            .iter()
-            .any(|task| task.awaited_ports.contains(&AwaitedPort { port: 80, protocol: None }))
+        cluster.active("app/web").iter().any(|task| task.awaited_ports.contains(&AwaitedPort::from(Port::tcp(80))))
     );
 }
 
@@ -180,7 +178,7 @@ fn a_new_target_is_also_awaited_in_another_service_and_in_host_mode() {
 /// The active tasks of a service report their listeners.
 fn listen(cluster: &mut Cluster, service: &str, ports: &[u16]) {
     for task in cluster.active(service) {
-        cluster.say(task.id, |status| status.listening_ports = Some(ports.iter().copied().collect()));
+        cluster.say(task.id, |status| status.listening_ports = Some(ports.iter().copied().map(Port::tcp).collect()));
     }
 }
 

@@ -72,11 +72,13 @@ fn restored(old: &StackSpec, new: &StackSpec, order: [u64; 2]) -> Cluster {
 
 #[test]
 fn a_port_that_was_closed_after_the_backup_stays_closed_until_a_deploy() {
-    // No task of the new version is left.
     let file = |db: stack_testkit::specs::Service| stack("app", [("db", db), ("web", service("web").replicas(2))]);
     let public = service("db").publish(5432, Some(5432));
     let local = public.clone().with(|spec| spec.ports[0].host_ip = Some([127, 0, 0, 1].into()));
-    for (new, is_open) in [(service("db"), false), (local, false), (public.clone(), true)] {
+    let udp = public.clone().with(|spec| spec.ports[0].protocol = stack_model::spec::Protocol::Udp);
+    for (new, is_open) in [(service("db"), false), (local, false), (udp, false), (public.clone(), true)] {
+        let running = restored(&file(public.clone()), &file(new.clone()), [1, 2]);
+        assert_eq!(running.service("app/db").withheld_ports().count(), usize::from(!is_open));
         let mut cluster = restored(&file(public.clone()), &file(new.replicas(0)), [1, 2]);
         assert_eq!((cluster.ready("app/db"), !publishers(&cluster).is_empty()), (1, is_open));
         cluster.deploy(file(public.clone()));

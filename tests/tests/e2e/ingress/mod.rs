@@ -447,3 +447,25 @@ fn a_port_is_published_on_the_addresses_of_several_hosts_and_by_several_services
     serves(["3", "4"]);
     cluster.down();
 }
+
+#[test]
+fn a_new_task_waits_for_the_socket_of_a_published_udp_port() {
+    let cluster = cluster(1, 1, &[]);
+    let file = |target: u16| {
+        shop(
+            "1",
+            "{update_config: {order: start-first, monitor: 1s}}",
+            &[],
+            &format!("    ports: ['5300:{target}/udp']"),
+        )
+        .replace("exec httpd -f -p 8080 -h /www", "echo interface lo >/dhcp; exec busybox udhcpd -f /dhcp")
+    };
+    deploy_ok(&cluster, &file(67));
+    deploy_ok(&cluster, &file(67).replace("echo 1", "sleep 2; echo 2"));
+    cluster.stack_ok(&["deploy", &cluster.file("shop.yml", &file(99)), "--detach"]);
+    cluster.wait("the waiting task", || {
+        let tasks = cluster.json(&["ps", "shop"]).to_string();
+        tasks.contains("port 99").then_some(()).ok_or(tasks)
+    });
+    cluster.down();
+}
