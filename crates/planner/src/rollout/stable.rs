@@ -208,9 +208,12 @@ impl<'a, 'b> Lanes<'a, 'b> {
         };
         // A version that has failed and has left no data is not started again after a stop.
         let is_abandoned = || {
+            // A restore ends the old task without a time in which its host is down.
+            let is_lost = old.last().is_some_and(|last| last.status.phase == Phase::Lost);
             self.has_failed
                 && new.iter().all(|task| {
-                    (task.desired == DesiredState::Stopped || never_took_over(task))
+                    let is_futile = is_lost && !task.status.ready && task.status.has_had_failure();
+                    (task.desired == DesiredState::Stopped || never_took_over(task) || is_futile)
                         && !volumes::has_anonymous(self.state, task)
                 })
                 && !self.service.task_spec.with_sidecars().any(|spec| volumes::has_local_data(self.state, spec))
@@ -281,7 +284,8 @@ impl<'a, 'b> Lanes<'a, 'b> {
         } else if new.iter().any(|task| schedule::occupies_slot(self.state, task)) {
             // A new task is starting beside the old one. If it has failed, it must not keep the old one from being replaced.
             let is_affected = |task: &&Task| !self.state.is_up(task.node) || is_on_drained_node(self.state, task);
-            let must_yield = self.has_failed && old.iter().filter(|task| task.is_active()).any(is_affected);
+            let running = || old.iter().filter(|task| task.is_active());
+            let must_yield = self.has_failed && (running().any(is_affected) || running().next().is_none());
             let active = new.iter().filter(|task| task.is_active());
             if !must_yield && active.clone().next().is_some() {
                 return false;

@@ -230,3 +230,22 @@ fn a_release_that_stops_first_fails_if_a_published_port_loses_its_listener() {
         }
     }
 }
+
+#[test]
+fn a_failed_task_yields_to_the_old_version_if_a_restore_has_lost_that() {
+    let mut cluster = timed_out(&service("web").start_first());
+    let (lost, old) =
+        (cluster.state.clone(), cluster.active("app/web").into_iter().find(|task| task.status.ready).unwrap());
+    stack_planner::apply::recovery::recover_without_controllers(&mut cluster.state, cluster.now, None);
+    for &node in lost.nodes.keys() {
+        let mut assignment = stack_planner::assignment(&lost, node);
+        assignment.tasks.remove(&old.id);
+        let tasks = assignment.tasks.keys().map(|id| (*id, lost.tasks[id].status.clone())).collect();
+        let report = stack_model::Report { node, generation: assignment.generation, tasks, inventory: None };
+        let host = stack_model::HostState { assignment, services: Default::default(), report };
+        cluster.must(stack_planner::Command::Reconcile { host: Box::new(host) });
+    }
+    cluster.decide();
+    cluster.settle_over_time();
+    assert!(cluster.all_run("app/web", "1") && cluster.ready("app/web") == 1);
+}
