@@ -13,6 +13,8 @@ use stack_planner::ingress::protection::{FormerRoute, has_login, keep_identity_h
 use stack_planner::ingress::redirects::redirect_target;
 use stack_planner::ingress::{Ingress, RoutedService, certificate, is_drained, owner};
 
+use crate::backends::login;
+
 /// [`document`] with what only this host gets.
 #[must_use]
 pub fn document_for(state: &State, node: NodeId) -> IngressDocument {
@@ -37,8 +39,12 @@ pub fn document(state: &State) -> IngressDocument {
     for (index, (key, ..)) in ingress.routes().enumerate() {
         first_routes.entry(key).or_insert(index);
     }
-    let authenticator = |stack: &StackName, route: &IngressRoute| {
-        ingress.authenticator(stack, route).and_then(|(key, index)| Some(first_routes.get(key)? + index))
+    let mut diverted = BTreeSet::new();
+    let mut authenticator = |stack: &StackName, route: &IngressRoute| {
+        let login = login(ingress, stack, route)?;
+        let position = first_routes.get(login.service)? + login.index;
+        diverted.extend(login.is_diverted.then_some(position));
+        Some(position)
     };
     for (key, routed, route) in ingress.routes() {
         let predecessor = routed.predecessor(route).filter(|old| old.service.stack == key.stack);
@@ -76,6 +82,7 @@ pub fn document(state: &State) -> IngressDocument {
     }
     keep_removed_paths(state, &mut document);
     enforce_former_rules(state, &mut document, authenticator);
+    diverted.into_iter().for_each(|position| _ = add_direct_login(state, &mut document, position));
     withhold(&mut document, awaited_names(ingress).into_keys().map(str::to_owned).collect());
     if ingress.services.values().any(RoutedService::is_in_transition)
         && state.nodes.values().any(|node| node.description.protocol < PROTOCOL_0_4)
@@ -85,6 +92,31 @@ pub fn document(state: &State) -> IngressDocument {
         }
     }
     document
+}
+
+/// Sends the checks that would follow the route at `position` to the tasks of its own service. Of several routes with one address,
+/// visitors get only the first.
+fn add_direct_login(state: &State, document: &mut IngressDocument, position: usize) -> Option<()> {
+    let (key, routed, route) = state.ingress.routes().nth(position)?;
+    let ca = route.options.backend_ca.as_ref().and_then(|name| state.contents.get(routed.secrets.get(name)?));
+    let diverted = document.routes.get(position)?.clone();
+    // A TCP route does not hide an HTTP route, so the site stays closed.
+    let direct = (!diverted.route.is_tcp()).then(|| {
+        document.routes.push(ServedRoute {
+            service: key.clone(),
+            route: diverted.route.clone().with_transport_of(route),
+            backend_ca: ca.cloned(),
+            previous: route.port.and_then(|port| routed.previous_ports.get(&port)).cloned(),
+            excluded: BTreeSet::new(),
+            older: Vec::new(),
+            ..diverted
+        });
+        document.routes.len() - 1
+    });
+    for served in document.routes.iter_mut().filter(|served| served.authenticator == Some(position)) {
+        served.authenticator = direct;
+    }
+    Some(())
 }
 
 /// The new names with a route that cannot be served yet, each with the wildcard of another stack that has had its requests.
@@ -143,7 +175,7 @@ fn maintenance_pages(state: &State) -> BTreeMap<String, String> {
 fn enforce_former_rules(
     state: &State,
     document: &mut IngressDocument,
-    authenticator: impl Fn(&StackName, &IngressRoute) -> Option<usize>,
+    mut authenticator: impl FnMut(&StackName, &IngressRoute) -> Option<usize>,
 ) {
     let protected = state.ingress.services.iter().filter_map(|(key, routed)| Some((key, routed.protection.as_ref()?)));
     let all = protected.flat_map(|(key, kept)| kept.routes.iter().map(move |former| (key, &kept.tasks, former)));

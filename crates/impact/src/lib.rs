@@ -1,5 +1,6 @@
 //! Pure. What a change of the state affects. Nothing here is replicated, so a correction needs no protocol gate.
 
+pub mod backends;
 pub mod backup_schedules;
 pub mod copy_conflicts;
 pub mod data_warnings;

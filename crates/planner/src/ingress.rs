@@ -89,14 +89,6 @@ pub struct RoutedService {
 }
 
 impl RoutedService {
-    /// The service of the stack that gets the requests of a route at present, and its upstream.
-    #[must_use]
-    pub fn backend<'a>(&'a self, key: &'a ServiceKey, route: &'a IngressRoute) -> (&'a ServiceKey, String) {
-        let old = self.predecessor(route).filter(|old| old.service.stack == key.stack);
-        let (key, route) = old.map_or((key, route), |old| (&old.service, &old.route));
-        (key, route.upstream(key))
-    }
-
     /// The contents that proxies get for it.
     pub(crate) fn contents(&self) -> impl Iterator<Item = &ContentId> {
         let earlier = self.earlier.iter().chain(self.predecessors().flat_map(|old| &old.earlier));

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use stack_impact::backends::{Login, backend, login};
 use stack_model::alert::{AlertKind, OOM_WINDOW, Severity};
 use stack_model::job::RunOutcome;
 use stack_model::release::ReleaseOutcome;
@@ -290,7 +291,7 @@ impl Subject<'_> {
         let refusing = Some(&self.state.alerts.refusing_upstreams).filter(|_| self.status.desired > 0)?;
         let routed = self.state.ingress.services.get(self.key)?;
         let (route, backend, since) = routed.routes.iter().find_map(|route| {
-            let (backend, upstream) = routed.backend(self.key, route);
+            let (backend, upstream) = backend(routed, self.key, route);
             Some((route, backend, *refusing.get(&upstream)?))
         })?;
         let tls = if route.options.backend_ca.is_some() { " with a certificate of its `backend_ca`" } else { "" };
@@ -342,14 +343,12 @@ impl Subject<'_> {
                 );
                 self.finding(AlertKind::MissingReplicas, &summary, hint).critical_if(true)
             };
-            let Some((key, index)) = ingress.authenticator(&self.key.stack, route) else {
+            let Some(Login { service: key, server, .. }) = login(ingress, &self.key.stack, route) else {
                 return Some(closed(
                     "route",
                     "deploy that service with its route, or change `forward_auth`".to_owned(),
                 ));
             };
-            let routed = ingress.services.get(key)?;
-            let server = routed.predecessor(routed.routes.get(index)?).map_or(key, |old| &old.service);
             let is_down = self.status.ready > 0 && !self.state.tasks_of(server).any(|task| self.serves(task));
             is_down.then(|| {
                 closed("ready task", format!("`stack ps {key}` shows its tasks")).caused_by([service_key(key)])

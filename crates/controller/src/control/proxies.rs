@@ -134,7 +134,7 @@ impl Step for RouteProbes {
             .collect();
         let (mut suspects, mut refusing, mut working) = (BTreeMap::new(), BTreeSet::new(), BTreeMap::new());
         for (key, routed, route) in state.ingress.routes() {
-            let (key, upstream) = routed.backend(key, route);
+            let (key, upstream) = stack_impact::backends::backend(routed, key, route);
             // Only a successful probe ends a problem, not the lack of a backend.
             refusing.extend(known.get(&upstream).cloned());
             let times = state.tasks_of(key).filter(|task| task.is_active()).filter_map(|task| task.ready_since);

@@ -3,6 +3,7 @@
 use std::cell::LazyCell;
 
 use stack_api::ErrorCode;
+use stack_impact::backends::{Login, login};
 use stack_model::ingress::{ForwardAuth, IngressRoute, Tls, serving_route};
 use stack_model::{ServiceKey, ServiceName, StackName, StackSpec, TaskSpec};
 use stack_planner::State;
@@ -11,6 +12,7 @@ use super::Failure;
 use super::ingress_checks::routes_of;
 
 pub(super) fn check(state: &State, spec: &StackSpec, apply: impl FnOnce() -> Option<State>) -> Result<(), Failure> {
+    check_login_ports(state, spec)?;
     let after = LazyCell::new(apply);
     check_change_of_kind(state, spec, |name| {
         let key = ServiceKey { stack: spec.name.clone(), service: name.clone() };
@@ -70,16 +72,37 @@ fn has_new_login_path(state: &State, spec: &StackSpec, route: &IngressRoute) -> 
 
 /// The service that would answer a route's `forward_auth` with tasks that a release replaces.
 fn old_login<'a>(state: &State, after: &'a State, spec: &StackSpec, route: &IngressRoute) -> Option<&'a ServiceKey> {
-    let (key, index) = after.ingress.authenticator(&spec.name, route)?;
-    let routed = after.ingress.services.get(key)?;
+    let Login { service: key, server, .. } = login(&after.ingress, &spec.name, route)?;
     let is_replaced = state.services.get(key).is_some_and(|login| {
         if key.stack == spec.name {
             return !keeps_tasks(state, after, key);
         }
         state.tasks_of(key).any(|task| task.is_active() && task.spec.container != login.task_spec.container)
     });
-    let former = routed.predecessor(routed.routes.get(index)?).map(|old| &old.service);
-    former.filter(|old| old.stack == key.stack).or(is_replaced.then_some(key))
+    (server != key || is_replaced).then_some(server)
+}
+
+/// Without a `port`, checks go to the first route of the login. Another of its ports, as for metrics, might admit everyone.
+fn check_login_ports(state: &State, spec: &StackSpec) -> Result<(), Failure> {
+    let foreign =
+        state.ingress.routes().filter(|(key, ..)| key.stack != spec.name).map(|(key, _, route)| (&key.stack, route));
+    let moved = routes_of(spec).map(|route| (&spec.name, route)).chain(foreign).find_map(|(stack, route)| {
+        let auth = route.options.forward_auth.as_ref().filter(|auth| auth.port.is_none())?;
+        let (key, index) = state.ingress.authenticator(stack, route).filter(|(key, _)| key.stack == spec.name)?;
+        let old = state.ingress.services.get(key)?.routes.get(index)?.port?;
+        let routes = spec.services.get(&key.service)?.ingress.iter().filter(|own| own.can_authenticate(auth));
+        let mut ports = routes.filter_map(|own| own.port);
+        let new = ports.next().filter(|new| *new != old)?;
+        let is_in_use = |(user, _, present): (&ServiceKey, _, &IngressRoute)| {
+            state.ingress.authenticator(&user.stack, present) == Some((key, index))
+        };
+        (ports.any(|port| port == old) && state.ingress.routes().any(is_in_use)).then_some((key, old, new))
+    });
+    let Some((key, old, new)) = moved else { return Ok(()) };
+    let message =
+        format!("the `forward_auth` checks of `{key}` would move from port {old} to {new}, that of its first route");
+    Err(Failure::new(ErrorCode::Conflict, message)
+        .with_hint(format!("list a route with port {old} first, or set `forward_auth.port`")))
 }
 
 /// While a release changes a name between HTTP and TCP, the old tasks keep only the route for `/`, and a TCP route has no

@@ -55,6 +55,9 @@ pub struct Predecessor {
     pub restarts: BTreeSet<u64>,
     /// The networks that all hosts stay on to reach its tasks.
     pub networks: BTreeSet<String>,
+    /// It answered a `forward_auth` on this port, which now names another service.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub was_login: bool,
 }
 
 /// What the proxy must know before it has chosen a task.
@@ -74,6 +77,7 @@ impl Predecessor {
             until: None,
             restarts: BTreeSet::new(),
             networks: BTreeSet::new(),
+            was_login: false,
         })
     }
 
@@ -339,7 +343,14 @@ fn origin(
         None if has_stayed && (route.port.is_some() || former.port.is_none()) => return None,
         last => {
             let from = last.filter(|last| has_unfit(last)).map(|last| last.since);
-            (state.revision, Predecessor::of((owner, routed, former), from))
+            let mut logins = before.routes().filter_map(|(user, _, route)| before.authenticator(&user.stack, route));
+            let mut users = state.services_of(&key.stack).filter(|(_, one)| !one.removing);
+            let asks = |one: &IngressRoute| one.options.forward_auth.as_ref()?.key(&key.stack);
+            let was_login = logins
+                .any(|(login, at)| login == owner && routed.routes.get(at).and_then(|one| one.port) == former.port)
+                && !users.any(|(_, one)| one.spec.ingress.iter().filter_map(asks).any(|login| login == *owner));
+            let old = Predecessor::of((owner, routed, former), from);
+            (state.revision, old.map(|old| Predecessor { was_login, ..old }))
         }
     };
     // Another name may be in use already.

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use stack_impact::ingress::document;
-use stack_model::ingress::IngressRoute;
+use stack_model::ingress::{ForwardAuth, IngressRoute};
 use stack_model::lifecycle::{Dependency, DependencyCondition};
 use stack_model::release::ReleaseOutcome::Succeeded;
 use stack_model::release::RolloutAction;
@@ -291,4 +291,27 @@ fn old_tasks_yield_only_to_a_task_that_could_use_their_place() {
     cluster.deploy(stack("app", [("a", on(service("secret:2"), "node-2")), ("b", apart)]));
     cluster.settle_over_time();
     assert_eq!((reached(&cluster, 9000), outcomes(&cluster)), (only("public:2"), vec![Succeeded; 2]));
+}
+
+#[test]
+fn checks_never_follow_a_path_that_a_login_takes_from_its_site() {
+    let file = |image, paths: &[&str]| {
+        let mut root = IngressRoute::new("a.test", 80);
+        root.options.forward_auth = Some(ForwardAuth { service: "login".to_owned(), ..ForwardAuth::default() });
+        let routes =
+            paths.iter().map(|path| IngressRoute { path: (*path).to_owned(), ..IngressRoute::new("a.test", 81) });
+        let login = service(image).start_first().with(|spec| spec.ingress = routes.collect());
+        stack("app", [("web", service("web").with(|spec| spec.ingress = vec![root])), ("login", login)])
+    };
+    for paths in [&["/ping", "/oauth2"][..], &["/ping"]] {
+        let mut cluster = deployed(1, file("login:1", &["/oauth2"]));
+        cluster.deploy(file("login:2", paths));
+        cluster.decide();
+        let routes = document(&cluster.state).routes;
+        assert_eq!(routes.iter().find(|served| served.route.path == "/ping").unwrap().service, key("app/web"));
+        for served in routes.iter().filter(|served| served.service == key("app/web")) {
+            let login = &routes[served.authenticator.unwrap()];
+            assert_eq!((&login.service, login.route.port, login.excluded.len()), (&key("app/login"), Some(81), 0));
+        }
+    }
 }

@@ -469,3 +469,30 @@ fn a_new_task_waits_for_the_socket_of_a_published_udp_port() {
     });
     cluster.down();
 }
+
+#[test]
+fn a_site_does_not_answer_its_own_checks_while_its_login_takes_a_path() {
+    let cluster = cluster(1, 1, &[]);
+    // Only the site has that page, so the login denies with 404.
+    let root = "{host: shop.test, tls: none, port: 8080, forward_auth: {service: login, path: /index.html}}";
+    let file = |command: &str, paths: &[(&str, u16)]| {
+        let routes =
+            paths.iter().map(|(path, port)| format!("{{host: shop.test, tls: none, path: {path}, port: {port}}}"));
+        let login = format!(
+            "  login: {{image: 'busybox:test', init: true, command: '{command}', x-stack-ingress: [{}], \
+             deploy: {{update_config: {{order: start-first}}}}}}",
+            Vec::from_iter(routes).join(", ")
+        );
+        shop("1", "{}", &[root], &login)
+    };
+    let server = "httpd -f -p 81 -h /bin";
+    deploy_ok(&cluster, &shop("1", "{}", &["{host: shop.test, tls: none, port: 8080}"], ""));
+    deploy_ok(&cluster, &file(server, &[("/old", 81)]));
+    let (code, output) = deploy(&cluster, &file(server, &[("/metrics", 82), ("/old", 81)]));
+    assert!(code == 1 && output.contains("would move from port 81 to 82"), "{output}");
+    let (code, output) = deploy(&cluster, &file("sh -c false", &[("/new", 81)]));
+    assert_eq!(code, 4, "{output}");
+    let page = curl(&cluster, "node1", &["http://shop.test/"]);
+    assert!(page.contains("404"), "{page}");
+    cluster.down();
+}
