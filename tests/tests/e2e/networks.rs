@@ -725,12 +725,19 @@ services:
             std::thread::sleep(Duration::from_millis(50));
         }
     });
+    let mut previous = Value::Null;
     for version in ["one", "two"] {
-        cluster.stack_ok(&["deploy", &file(version)]);
-        let tasks = cluster.wait_ready("datagrams/echo", 1);
-        serve_udp(&tasks[0], version);
+        // The second release may wait for the socket that this test binds.
+        cluster.stack_ok(&["deploy", &file(version), "--detach"]);
+        let task = cluster.wait("the new task", || {
+            let task = cluster.wait_ready("datagrams/echo", 1).remove(0);
+            if task["id"] == previous { Err(task.to_string()) } else { Ok(task) }
+        });
+        previous = task["id"].clone();
+        serve_udp(&task, version);
         responses(version);
     }
+    cluster.stack_ok(&["rollout", "status", "datagrams", "--wait"]);
     drop(going_on);
     cluster.down();
 }
