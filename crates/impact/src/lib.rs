@@ -5,6 +5,7 @@ pub mod backup_schedules;
 pub mod copy_conflicts;
 pub mod data_warnings;
 pub mod dns_names;
+pub mod drain_progress;
 pub mod events;
 pub mod host_volumes;
 pub mod ingress;

@@ -10,10 +10,10 @@ use stack_api::routes::operations;
 use stack_api::session::LeavingRequest;
 use stack_api::views::{CheckedView, ImageView, NodeView, PullLine, RemovedNodeView};
 use stack_api::{ErrorCode, routes};
+use stack_impact::drain_progress::{self, Stage, Unfinished};
 use stack_impact::removal::Loss;
 use stack_model::node::PROTOCOL_0_2;
 use stack_model::{Node, NodeId, Readiness};
-use stack_planner::rollout::drain::{self, Stage, Unfinished};
 use stack_planner::{Applied, Command};
 
 use super::cluster_images::credentials;
@@ -87,7 +87,7 @@ pub async fn evictions(context: &Context, text: String) -> Result<Vec<EvictionVi
         };
         EvictionView { service, slot, stage, reason }
     };
-    Ok(drain::unfinished(&state, node.id).into_iter().map(view).collect())
+    Ok(drain_progress::unfinished(&state, node.id).into_iter().map(view).collect())
 }
 
 pub async fn remove(context: &Context, text: String, query: RemoveNodeQuery) -> Result<RemovedNodeView, Failure> {

@@ -3,33 +3,32 @@
 //! A drain takes down a ready task only while all other replicas of its service are available. The rule reads only the state, so it
 //! holds across any number of drains, and for tasks that move with their volumes.
 
-use stack_model::node::PROTOCOL_0_4;
 use stack_model::{Availability, DesiredState, NodeId, Phase, ServiceKey, Slot, Task};
 
-use crate::names::{because, located};
-use crate::rollout::verdict::CRASH_LOOP_RESTARTS;
-use crate::rollout::{desired_slots, is_current, start_order, tasks_by_slot};
+use crate::rollout::{desired_slots, start_order, tasks_by_slot};
 use crate::schedule::{Scheduler, TaskRequest, is_on_drained_node};
 use crate::state::{Service, State};
 use crate::volumes::carrying::{self, Carriage};
-use crate::volumes::location::{self, Hold};
+use crate::volumes::groups::Member;
 use crate::volumes::moves::{Transfer, VolumeMove};
-use crate::volumes::{self, anonymous};
+use crate::volumes::{self, anonymous, location};
 
 /// A replica that keeps a drain from taking down another one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Blocker {
-    pub(crate) slot: Slot,
+pub struct Blocker {
+    pub slot: Slot,
     /// Its task keeps failing, so waiting for it may not help.
-    pub(crate) is_failing: bool,
+    pub is_failing: bool,
 }
 
-fn serves(state: &State, task: &Task) -> bool {
+#[must_use]
+pub fn serves(state: &State, task: &Task) -> bool {
     task.is_active() && task.status.ready && state.is_up(task.node)
 }
 
 /// A replica that is unavailable or is being moved, preferably one that is not failing. A slot that never had a task does not count.
-pub(crate) fn blocker(state: &State, key: &ServiceKey, service: &Service) -> Option<Blocker> {
+#[must_use]
+pub fn blocker(state: &State, key: &ServiceKey, service: &Service) -> Option<Blocker> {
     let desired = desired_slots(state, key, service);
     let slots = tasks_by_slot(state, key, &desired).into_iter();
     let used = slots.filter(|(slot, tasks)| desired.contains(slot) || tasks.iter().any(|task| task.is_active()));
@@ -91,126 +90,23 @@ pub fn move_blocker(state: &State, moving: &VolumeMove) -> Option<String> {
     })
 }
 
-pub(crate) fn move_of(state: &State, task: &Task) -> Option<VolumeMove> {
+#[must_use]
+pub fn move_of(state: &State, task: &Task) -> Option<VolumeMove> {
     let named = task.spec.with_sidecars().flat_map(|spec| volumes::local_volumes(spec, task.slot));
     let anonymous = anonymous::of_slot(state, &task.service, &task.spec, task.slot);
     let mut names = named.chain(anonymous.iter().map(|volume| volume.name.into()));
     names.find_map(|name| state.volumes.get(name.as_ref())?.moving().filter(|moving| moving.from == task.node))
 }
 
-/// How far the move of one replica has come.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Stage {
-    /// Its task is still on the node.
-    Leaving,
-    /// Its task stays, because the node has its data.
-    Pinned,
-    /// Its successor is not ready yet.
-    Starting,
-    /// No node can run its successor.
-    Unschedulable,
-    /// Its successor keeps failing.
-    Failing,
-}
-
-/// A replica that has not finished moving off a node.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Unfinished {
-    pub service: ServiceKey,
-    pub slot: Slot,
-    pub stage: Stage,
-    /// A human-readable explanation.
-    pub reason: String,
-}
-
-/// What the drain of a node still waits for.
+/// Whether a drain would now begin to move the data of a slot.
 #[must_use]
-pub fn unfinished(state: &State, node: NodeId) -> Vec<Unfinished> {
-    // A sidecar moves with its partner, which is ready only when its sidecars are.
-    let found = state.tasks_on(node).filter(|task| task.spec.container.sidecar.is_none()).filter_map(|task| {
-        let service = state.services.get(&task.service)?;
-        let (stage, reason) =
-            if task.holds_its_node() { leaving(state, service, task) } else { successor(state, service, task)? };
-        Some(Unfinished { service: task.service.clone(), slot: task.slot, stage, reason })
-    });
-    found.collect()
+pub fn can_carry(state: &State, member: Member<'_>, slot: Slot) -> bool {
+    let carriage = carrying::carriage(state, &mut Scheduler::exhaustive(state), member, slot, state.time);
+    matches!(carriage, Some(Carriage::Begin(_)))
 }
 
-fn leaving(state: &State, service: &Service, task: &Task) -> (Stage, String) {
-    let key = &task.service;
-    if !task.is_active() {
-        return (Stage::Leaving, "is stopping".to_owned());
-    }
-    if let Some(moving) = move_of(state, task) {
-        return (Stage::Leaving, move_blocker(state, &moving).unwrap_or_else(|| "moves with its volume".to_owned()));
-    }
-    if let Some(held) = held_by_data(state, service, task) {
-        return held;
-    }
-    let next = state.tasks_in(key, task.slot).find(|other| other.revision > task.revision && other.is_active());
-    let reason = if let Some(next) = next.filter(|next| !service.is_canary(next)) {
-        format!("waits for its successor {}{}", located(state, next), because(next))
-    } else if let Some(Blocker { slot, .. }) = blocker(state, key, service) {
-        let pending = service.unplaced.as_ref().map(|unplaced| format!(" ({})", unplaced.reason)).unwrap_or_default();
-        format!("waits until {key}.{slot} is available{pending}")
-    } else if !is_current(service, task) {
-        "waits for the rollout of its service".to_owned()
-    } else {
-        "is being replaced".to_owned()
-    };
-    (Stage::Leaving, reason)
-}
-
-/// Whether the slot's data is on the task's node, and whether it will leave.
-fn held_by_data(state: &State, service: &Service, task: &Task) -> Option<(Stage, String)> {
-    let key = &task.service;
-    let anchor = location::bound(state, key, service, task.slot).filter(|anchor| anchor.node == task.node)?;
-    let is_moving = state.volumes.get(anchor.name.as_ref()).and_then(|one| Some(one.moving()?.from)) == Some(task.node);
-    let carriage =
-        || carrying::carriage(state, &mut Scheduler::exhaustive(state), (key, service), task.slot, state.time);
-    let will_move = match anchor.hold {
-        Hold::Unreported => state.supports(task.node, PROTOCOL_0_4),
-        Hold::Volume | Hold::HostPath | Hold::Anonymous => is_moving || matches!(carriage(), Some(Carriage::Begin(_))),
-    };
-    Some(match (will_move, anchor.hold) {
-        (true, _) => (Stage::Leaving, "moves with its volume".to_owned()),
-        (false, _) if service.spec.mode.is_job() => (Stage::Leaving, "runs until it has completed".to_owned()),
-        (false, Hold::Volume) => (Stage::Pinned, format!("stays with its volume {}", anchor.name)),
-        (false, _) => (Stage::Pinned, format!("stays: {}", anchor.explain(state, "is drained"))),
-    })
-}
-
-/// The state of a slot whose last task on the drained node has stopped. `None` if the slot needs nothing more.
-fn successor(state: &State, service: &Service, task: &Task) -> Option<(Stage, String)> {
-    let key = &task.service;
-    let is_desired =
-        matches!((task.slot, service.spec.mode.slots()), (Slot::Replica(number), Some(count)) if number <= count);
-    let is_serving = !service.removing && !service.is_idle() && !service.spec.mode.is_job();
-    let later =
-        || state.tasks_in(key, task.slot).filter(|other| other.revision > task.revision && !service.is_canary(other));
-    let was_evicted = task.desired == DesiredState::Stopped
-        && later().all(|other| other.node != task.node && other.desired == DesiredState::Running);
-    if !is_desired || !is_serving || !was_evicted || state.tasks_in(key, task.slot).any(|other| serves(state, other)) {
-        return None;
-    }
-    let Some(next) = later().max_by_key(|other| other.revision) else {
-        if let Some(held) = held_by_data(state, service, task) {
-            return Some(held);
-        }
-        // The reason is that of the move until the leader has planned again.
-        let has_moved = location::bound(state, key, service, task.slot).is_some_and(|anchor| {
-            let request = TaskRequest::new(key, service, None);
-            Scheduler::exhaustive(state).problem(state, request, anchor.node).is_none()
-        });
-        return Some(match service.unplaced.as_ref().filter(|_| !has_moved) {
-            Some(unplaced) => (Stage::Unschedulable, format!("has no successor: {}", unplaced.reason)),
-            None => (Stage::Starting, "has no successor yet".to_owned()),
-        });
-    };
-    let is_failing =
-        matches!(next.status.phase, Phase::Failed | Phase::Rejected) || next.status.restarts >= CRASH_LOOP_RESTARTS;
-    let (stage, condition) =
-        if is_failing { (Stage::Failing, "is failing") } else { (Stage::Starting, "is not ready") };
-    let reason = format!("{condition} on {}{}", crate::names::node_name(state, next.node), because(next));
-    (next.status.phase != Phase::Complete).then_some((stage, reason))
+/// Whether a node could take a task of the service.
+#[must_use]
+pub fn fits(state: &State, (key, service): Member<'_>, node: NodeId) -> bool {
+    Scheduler::exhaustive(state).problem(state, TaskRequest::new(key, service, None), node).is_none()
 }

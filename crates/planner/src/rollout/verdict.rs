@@ -18,7 +18,7 @@ use crate::rollout::{former_slots, gates, is_current, listeners, stable, transfe
 use crate::state::{Service, Stack, State};
 
 /// The number of restarts after which a container that is not ready counts as crash-looping.
-pub(crate) const CRASH_LOOP_RESTARTS: u32 = 3;
+pub const CRASH_LOOP_RESTARTS: u32 = 3;
 const MIN_STEADY_RUN: Milliseconds = Milliseconds::from_seconds(10);
 /// Within this time after a release, the leader has probed its routes.
 const FIRST_PROBE: Milliseconds = Milliseconds::from_seconds(15);

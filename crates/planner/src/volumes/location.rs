@@ -422,7 +422,8 @@ impl Anchor<'_> {
     }
 
     /// Explains why a task waits for this data, and how to resolve that. `problem` follows the name of the node.
-    pub(crate) fn explain(&self, state: &State, problem: &str) -> String {
+    #[must_use]
+    pub fn explain(&self, state: &State, problem: &str) -> String {
         let (subject, volume) = (self.subject(), &self.name);
         let Some(node) = state.nodes.get(&self.node) else {
             return format!("{subject} is on {}, which left the cluster", self.node);

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use stack_impact::drain_progress;
 use stack_impact::removal;
 use stack_model::inventory::{AnonymousMount, AnonymousVolume, Inventory, VolumeIdentity};
 use stack_model::spec::{FailureAction, UpdateOrder, VolumeSpec};
 use stack_model::{Availability, HostState, Phase, Readiness, Report, Slot, StackSpec};
 use stack_planner::Command;
 use stack_planner::plan::volume_steps::{VolumeStep, steps};
-use stack_planner::rollout::drain;
 use stack_planner::volumes::moves::{Transfer, VolumeChange};
 use stack_planner::volumes::{CopyState, KeptReason, carrying, copies, writers};
 use stack_testkit::cluster::{Cluster, node};
@@ -140,7 +140,11 @@ fn a_drain_carries_anonymous_volumes() {
     let mut cluster = deployed(shop([("db", service("db"))]));
     let from = use_anonymous(&mut cluster, "own");
     cluster.set_availability(from, Availability::Drain);
-    assert!(drain::unfinished(&cluster.state, node(from)).iter().all(|one| one.stage == drain::Stage::Leaving));
+    assert!(
+        drain_progress::unfinished(&cluster.state, node(from))
+            .iter()
+            .all(|one| one.stage == drain_progress::Stage::Leaving)
+    );
     cluster.settle();
     assert_eq!((number_of(&cluster, "shop/db"), cluster.ready("shop/db")), (from, 1), "it runs during the pre-copy");
     finish_moves(&mut cluster);
@@ -240,8 +244,8 @@ fn a_drain_carries_a_relative_mount_that_is_first_written_at_shutdown() {
     cluster.decide();
     cluster.say(task, |status| status.written_volumes = ["shop_dump".to_owned()].into());
     cluster.settle();
-    let stages: Vec<_> = drain::unfinished(&cluster.state, node(from)).iter().map(|one| one.stage).collect();
-    assert_eq!(stages, [drain::Stage::Leaving]);
+    let stages: Vec<_> = drain_progress::unfinished(&cluster.state, node(from)).iter().map(|one| one.stage).collect();
+    assert_eq!(stages, [drain_progress::Stage::Leaving]);
     finish_moves(&mut cluster);
     let to = cluster.state.volumes["shop_dump"].last();
     assert_eq!((cluster.active("shop/db")[0].node, to == node(from)), (to, false));

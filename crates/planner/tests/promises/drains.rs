@@ -1,10 +1,10 @@
 //! Drains take down at most one replica of a service at a time, and say what they wait for.
 
+use stack_impact::drain_progress::{Stage, unfinished};
 use stack_model::spec::VolumeSpec;
 use stack_model::{Availability, Phase};
 use stack_planner::Command;
 use stack_planner::plan::volume_steps::{VolumeStep, steps};
-use stack_planner::rollout::drain::{Stage, unfinished};
 use stack_planner::volumes::moves::VolumeChange;
 use stack_testkit::cluster::{Cluster, node};
 use stack_testkit::specs::{service, stack};
