@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::fd::{AsRawFd, OwnedFd};
 
 use nix::sys::socket::{
@@ -34,7 +34,7 @@ pub struct Reservations {
 impl Reservations {
     /// Reserves a port. Idempotent. The kernel permits no second socket beside an overlapping one, so [`Self::keep_only`] binds that.
     pub fn hold(&mut self, port: HostPort) -> Result<(), ReservationError> {
-        if self.held.contains_key(&port) || self.held.keys().any(|held| meet(*held, port)) {
+        if overlaps(&self.held, port) {
             return Ok(());
         }
         let socket = reserve(port)?;
@@ -53,7 +53,7 @@ impl Reservations {
             let mut made = Vec::new();
             for &address in addresses {
                 let candidate = HostPort { protocol, port, address };
-                if self.held.keys().any(|held| meet(*held, candidate)) {
+                if overlaps(&self.held, candidate) {
                     continue 'candidates;
                 }
                 match reserve(candidate) {
@@ -70,14 +70,20 @@ impl Reservations {
 
     /// Releases all ports that are not in `needed`.
     pub fn keep_only(&mut self, needed: &BTreeSet<HostPort>) {
-        let released: Vec<HostPort> =
-            self.held.extract_if(.., |port, _| !needed.contains(port)).map(|(port, _)| port).collect();
-        for port in needed.iter().filter(|port| released.iter().any(|old| meet(*old, **port))) {
+        let released: BTreeMap<HostPort, ()> =
+            self.held.extract_if(.., |port, _| !needed.contains(port)).map(|(port, _)| (port, ())).collect();
+        for port in needed.iter().filter(|port| overlaps(&released, **port)) {
             if let Err(error) = self.hold(*port) {
                 tracing::warn!(%error, "could not reserve a published port");
             }
         }
     }
+}
+
+fn overlaps<T>(ports: &BTreeMap<HostPort, T>, port: HostPort) -> bool {
+    let from_number =
+        ports.range(HostPort { address: Ipv4Addr::UNSPECIFIED.into(), ..port }..).map(|(other, _)| *other);
+    from_number.take_while(|other| other.port == port.port).any(|other| meet(other, port))
 }
 
 /// Binds a socket. Returns `None` if the kernel lacks the protocol, in which case no process can have the port.
