@@ -1,11 +1,12 @@
 //! Pure. Rejects changes of routes that the old tasks of the same release could not serve safely.
 
 use std::cell::LazyCell;
+use std::collections::BTreeSet;
 
 use stack_api::ErrorCode;
 use stack_impact::backends::{Login, login};
 use stack_model::ingress::{ForwardAuth, IngressRoute, Tls, serving_route};
-use stack_model::{ServiceKey, ServiceName, StackName, StackSpec, TaskSpec};
+use stack_model::{ServiceKey, ServiceName, StackName, StackSpec, TaskId, TaskSpec};
 use stack_planner::State;
 
 use super::Failure;
@@ -18,6 +19,7 @@ pub(super) fn check(state: &State, spec: &StackSpec, apply: impl FnOnce() -> Opt
         let key = ServiceKey { stack: spec.name.clone(), service: name.clone() };
         after.as_ref().is_none_or(|after| keeps_tasks(state, after, &key))
     })?;
+    check_old_login_tasks(state, &spec.name, || after.as_ref())?;
     let mut changed = routes_of(spec).filter(|route| has_new_login_path(state, spec, route));
     let Some((route, login)) = changed.find_map(|route| Some((route, old_login(state, after.as_ref()?, spec, route)?)))
     else {
@@ -88,9 +90,14 @@ fn check_login_ports(state: &State, spec: &StackSpec) -> Result<(), Failure> {
         state.ingress.routes().filter(|(key, ..)| key.stack != spec.name).map(|(key, _, route)| (&key.stack, route));
     let moved = routes_of(spec).map(|route| (&spec.name, route)).chain(foreign).find_map(|(stack, route)| {
         let auth = route.options.forward_auth.as_ref().filter(|auth| auth.port.is_none())?;
-        let (key, index) = state.ingress.authenticator(stack, route).filter(|(key, _)| key.stack == spec.name)?;
+        let login = auth.key(stack).filter(|key| key.stack == spec.name)?;
+        let before_rename = || {
+            let present = serving_route(routes_of(&state.stacks.get(stack)?.spec), &route.host, &route.path)?;
+            state.ingress.authenticator(stack, present)
+        };
+        let (key, index) = state.ingress.authenticator(stack, route).or_else(before_rename)?;
         let old = state.ingress.services.get(key)?.routes.get(index)?.port?;
-        let routes = spec.services.get(&key.service)?.ingress.iter().filter(|own| own.can_authenticate(auth));
+        let routes = spec.services.get(&login.service)?.ingress.iter().filter(|own| own.can_authenticate(auth));
         let mut ports = routes.filter_map(|own| own.port);
         let new = ports.next().filter(|new| *new != old)?;
         let is_in_use = |(user, _, present): (&ServiceKey, _, &IngressRoute)| {
@@ -103,6 +110,41 @@ fn check_login_ports(state: &State, spec: &StackSpec) -> Result<(), Failure> {
         format!("the `forward_auth` checks of `{key}` would move from port {old} to {new}, that of its first route");
     Err(Failure::new(ErrorCode::Conflict, message)
         .with_hint(format!("list a route with port {old} first, or set `forward_auth.port`")))
+}
+
+/// The tasks of a stack that get `forward_auth` checks, each with its port for them and that of the newest version.
+fn login_tasks(state: &State, stack: &StackName) -> BTreeSet<(TaskId, u16, u16)> {
+    let routes = stack_impact::ingress::document(state).routes;
+    let logins = routes.iter().filter_map(|served| routes.get(served.authenticator?));
+    let tasks = logins.filter(|login| login.service.stack == *stack).flat_map(|login| {
+        let tasks =
+            state.tasks_of(&login.service).filter(|task| task.is_active() && !login.excluded.contains(&task.id));
+        tasks.filter_map(|task| Some((task.id, login.port_of(task.id)?, login.route.port?)))
+    });
+    tasks.collect()
+}
+
+/// Old tasks get checks on the port that the address of the login's new route had in their version.
+fn check_old_login_tasks<'a>(
+    state: &State,
+    stack: &StackName,
+    after: impl FnOnce() -> Option<&'a State>,
+) -> Result<(), Failure> {
+    let mut logins =
+        state.ingress.routes().filter_map(|(user, _, route)| state.ingress.authenticator(&user.stack, route));
+    let Some(after) = logins.any(|(login, _)| login.stack == *stack).then(after).flatten() else { return Ok(()) };
+    let before = login_tasks(state, stack);
+    let moved = login_tasks(after, stack).into_iter().find_map(|(task, port, declared)| {
+        let mut old = before.range((task, 0, 0)..=(task, u16::MAX, u16::MAX)).map(|(_, old, _)| *old).peekable();
+        let first = *old.peek()?;
+        (port != declared && old.all(|old| old != port)).then_some((&state.tasks.get(&task)?.service, first, port))
+    });
+    let Some((key, old, new)) = moved else { return Ok(()) };
+    let message = format!(
+        "the old tasks of `{key}` would get `forward_auth` checks on port {new} instead of {old}, and might admit everyone"
+    );
+    Err(Failure::new(ErrorCode::Conflict, message)
+        .with_hint(format!("keep its present route to port {old} as the first one until its tasks are replaced")))
 }
 
 /// While a release changes a name between HTTP and TCP, the old tasks keep only the route for `/`, and a TCP route has no

@@ -490,6 +490,12 @@ fn a_site_does_not_answer_its_own_checks_while_its_login_takes_a_path() {
     deploy_ok(&cluster, &file(server, &[("/old", 81)]));
     let (code, output) = deploy(&cluster, &file(server, &[("/metrics", 82), ("/old", 81)]));
     assert!(code == 1 && output.contains("would move from port 81 to 82"), "{output}");
+    let (code, output) = deploy(&cluster, &file(server, &[("/metrics", 82), ("/old", 81)]).replace("login", "sso"));
+    assert!(code == 1 && output.contains("would move from port 81 to 82"), "{output}");
+    let both = "sh -c \"httpd -p 82 -h /bin; httpd -f -p 81 -h /bin\"";
+    deploy_ok(&cluster, &file(both, &[("/old", 81), ("/ui", 82)]));
+    let (code, output) = deploy(&cluster, &file(server, &[("/ui/auth", 81), ("/ui", 82)]));
+    assert!(code == 1 && output.contains("on port 82 instead of 81"), "{output}");
     let (code, output) = deploy(&cluster, &file("sh -c false", &[("/new", 81)]));
     assert_eq!(code, 4, "{output}");
     let page = curl(&cluster, "node1", &["http://shop.test/"]);
