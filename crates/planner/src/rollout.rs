@@ -449,7 +449,10 @@ pub(crate) fn stand<'a>(
             let only_delays_drain = !other.status.ready && is_on_drained_node(state, other);
             if keep.status.ready && fits(other) && transfers::bridges_abort(state, service, other) {
                 is_settled = false;
-            } else if keep.status.ready || redundant || only_delays_drain {
+            } else if (keep.status.ready && !sidecars::ends_with_partner(state, other))
+                || redundant
+                || only_delays_drain
+            {
                 needs.stops.push(other.id);
             }
         }
@@ -635,7 +638,9 @@ fn check_rollout(
         return false;
     }
     let node = state.nodes.get(&first.node).map_or_else(|| first.node.short(), |node| node.name.clone());
-    let detail = first.status.message.as_ref().or(first.status.last_end.as_ref());
+    // After a crash, the message may only say that the next attempt does not listen yet.
+    let is_retry = !first.awaited_ports.is_empty() && first.status.pid.is_some() && !first.status.listen_timed_out;
+    let detail = first.status.message.as_ref().filter(|_| !is_retry).or(first.status.last_end.as_ref());
     let message = match (detail, first.status.exit_code) {
         (Some(message), _) => message.clone(),
         (None, Some(code)) => format!("exit code {code}"),

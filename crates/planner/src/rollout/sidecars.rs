@@ -134,6 +134,13 @@ pub(crate) fn is_needed(state: &State, key: &ServiceKey, service: &Service) -> b
     })
 }
 
+/// Whether the task of a former sidecar is left to the rollout of its partner. To stop it would stop a partner that has no successor.
+pub(crate) fn ends_with_partner(state: &State, task: &Task) -> bool {
+    partner_task(state, task).filter(|partner| partner.is_active() && partner.status.ready).is_some_and(|partner| {
+        state.services.get(&partner.service).is_some_and(|service| rollout::starts_first(state, service, partner))
+    })
+}
+
 /// Plans a service that is a sidecar: only the end of the tasks that it had before it became one, and its removal. Returns whether it
 /// is settled.
 pub(crate) fn plan(state: &State, key: &ServiceKey, service: &Service, plan: &mut Plan) -> bool {

@@ -160,6 +160,23 @@ fn a_service_becomes_a_sidecar_and_back_and_is_removed() {
 }
 
 #[test]
+fn a_partner_that_starts_first_stays_available_while_its_sidecar_leaves_with_a_port() {
+    for (replicas, tag) in [(1, "1"), (1, "2"), (3, "1"), (3, "2")] {
+        let [vpn, web] = ["vpn", "web"].map(|image| service(image).replicas(replicas).start_first().command(&["1"]));
+        let mut cluster = deployed(2, pair(vpn.clone().publish(80, Some(8080)), service("web")));
+        cluster.deploy(stack("app", [("vpn", vpn.command(&[tag])), ("web", web.publish(80, Some(8080)))]));
+        for _ in 0..100 {
+            cluster.decide();
+            assert!(cluster.ready("app/vpn") > 0 && cluster.ready("app/web") > 0, "{replicas} {tag}");
+            cluster.follow_assignments();
+            cluster.pass(1000);
+        }
+        assert_eq!(outcomes(&cluster), [Succeeded; 2]);
+        assert!(cluster.active("app/web").iter().all(|task| task.spec.container.sidecar.is_none()));
+    }
+}
+
+#[test]
 fn the_volume_of_a_service_that_becomes_a_sidecar_can_move_to_its_partner() {
     let spec = |is_sidecar: bool| {
         let on = |name: &str, node: &str| {
