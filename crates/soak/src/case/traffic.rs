@@ -26,6 +26,10 @@ pub enum Event {
     MoveSite,
     /// Replicas in the routing mesh become a global service with a host port, and are rolled back.
     PortMode,
+    /// A healthy version that does not listen for its published port. It is aborted.
+    DeadPort,
+    /// A login that admits nobody is renamed, takes a path from the site that it protects, and is rolled back.
+    MoveLogin,
     /// The private service gets new addresses this many times.
     Churn(usize),
     Drain(usize),
@@ -36,7 +40,7 @@ pub enum Event {
 
 pub fn generate(seed: u64) -> Vec<Incident> {
     let mut random = Random(seed);
-    let event = |_| match random.below(13) {
+    let event = |_| match random.below(15) {
         0..=2 => Event::Release(1 + random.below(3)),
         3..=4 => Event::Churn(1 + random.below(5)),
         5 => Event::Drain(1 + random.below(4)),
@@ -49,6 +53,8 @@ pub fn generate(seed: u64) -> Vec<Incident> {
             Event::Swap,
             Event::MoveSite,
             Event::PortMode,
+            Event::DeadPort,
+            Event::MoveLogin,
             Event::Recover,
         ]),
     };

@@ -46,25 +46,37 @@ release_roles() {
     printf 'services:\n  %s: %s\n  %s: %s\n' "$1" "$(role one 4)" "$2" "$(role private 0)" >roles.yml
     stack deploy -n roles roles.yml --stable 0s
 }
-# watching_roles COMMAND...: logs the responses of the public name meanwhile. Only wrong ones count.
-watching_roles() {
+# release_login NAME: only the site has the page that the checks ask for.
+release_login() {
+    cat >gate.yml <<END
+services:
+  site: {$box, command: [sh, -c, 'echo private >/index.html; exec busybox httpd -f -h /'],
+    x-stack-ingress: [{host: gate.test, port: 80, tls: none, forward_auth: {service: $1, path: /index.html}}]}
+  $1: {$box, command: [sh, -c, 'sleep 3; exec busybox httpd -f -h /bin'], x-stack-ingress: [{host: gate.test, path: /$1, port: 80, tls: none}]}
+END
+    stack deploy -n gate gate.yml --stable 0s
+}
+# guarding NAME COMMAND...: logs the responses of a public name meanwhile. Only wrong ones count.
+guarding() {
     local host address
-    "$@" &
+    "${@:2}" &
     while kill -0 $! 2>/dev/null && sleep 0.2; do
         while read -r host address; do
-            echo "$host route one all all $(curl -sf --noproxy '*' -m 0.5 -H 'Host: one.roles.test' "http://$address/")"
+            echo "$host route one all all $(curl -sf --noproxy '*' -m 0.5 -H "Host: $1" "http://$address/")"
         done <"$WORK/traffic/hosts" >>"$WORK/traffic/log"
     done
     wait $!
 }
-# release_slow STACK PORT KEYS: a service that responds like `one`, and listens only after three seconds.
+# release_slow STACK PORT KEYS [OPTION]: a service that responds like `one`, and listens only after three seconds.
 release_slow() {
     echo "services: {web: {$box, command: [sh, -c, 'sleep 3; echo one >/index.html; exec busybox httpd -f -p $2 -h /'], $3,
     healthcheck: {test: [CMD, busybox, wget, -qO-, 'http://127.0.0.1:$2/'], start_period: 1m, start_interval: 1s}}}" >"$1.yml"
-    stack deploy -n "$1" "$1.yml" --stable 0s
+    stack deploy -n "$1" "$1.yml" --stable 0s "${@:4}"
 }
 # release_port MODE DEPLOY
 release_port() { release_slow port 80 "ports: [{target: 80, published: 8003, mode: $1}], deploy: {$2}"; }
+# release_listener PORT [OPTION]
+release_listener() { release_slow listener "$1" "ports: ['8004:80'], deploy: {update_config: {order: start-first, monitor: 1s}}" "${@:2}"; }
 move_site() {
     local port=$((1000 + RANDOM))
     release_slow old 80 "x-stack-ingress: [{host: '*.moved.test', port: 80, tls: none}]" &&

@@ -14,14 +14,24 @@ impl OnCall<'_> {
             }
             Event::Swap => {
                 self.check("4-release", "release_roles a b")?;
-                self.check("4-release", "watching_roles release_roles b a")?;
-                self.check("4-release", "watching_roles stack rollback roles")?;
+                self.check("4-release", "guarding one.roles.test release_roles b a")?;
+                self.check("4-release", "guarding one.roles.test stack rollback roles")?;
             }
             Event::MoveSite => self.check("4-release", "move_site")?,
             Event::PortMode => {
                 self.check("4-release", "release_port ingress 'replicas: 2' && sleep 1")?;
                 self.check("4-release", "watching any 8003 release_port host 'mode: global'")?;
                 self.check("4-release", "watching any 8003 stack rollback port")?;
+            }
+            Event::DeadPort => {
+                self.check("4-release", "release_listener 80 && sleep 1")?;
+                self.must("release_listener 81 --detach && watching any 8004 sleep 15")?;
+                self.check("4-release", "watching any 8004 stack rollout abort listener")?;
+            }
+            Event::MoveLogin => {
+                self.check("4-release", "guarding gate.test release_login login")?;
+                self.check("4-release", "guarding gate.test release_login sso")?;
+                self.check("4-release", "guarding gate.test stack rollback gate")?;
             }
             Event::Churn(times) => {
                 (0..times).try_for_each(|_| self.check("4-release", "stack restart shop/private"))?
