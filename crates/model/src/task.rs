@@ -136,22 +136,40 @@ const fn is_zero(number: &u64) -> bool {
 }
 
 impl TaskSpec {
-    /// The published ports whose listeners hosts report, each with its target. Those of a range, as for passive FTP, come and go.
+    /// The published ports whose listeners hosts report, each with its target. Of a range, those are the first and the last.
     pub fn watched_ports(&self) -> impl Iterator<Item = (Port, Port)> {
+        self.port_ranges().flat_map(ends)
+    }
+
+    /// A few consecutive ports count as ranges of one.
+    fn port_ranges(&self) -> impl Iterator<Item = &[PublishedPort]> {
         const MIN_RANGE: usize = 5;
         let own = if self.container.sidecar.is_none() { &self.ports[..] } else { &[] };
         let runs = own.chunk_by(|one, next| one.target.checked_add(1) == Some(next.target));
-        let single = runs.filter(|run| run.len() < MIN_RANGE).flatten().filter(|port| port.protocol != Protocol::Sctp);
-        single.filter_map(|port| Some((port.host_port()?, port.target_port())))
+        runs.flat_map(|run| run.chunks(if run.len() < MIN_RANGE { 1 } else { run.len() }))
     }
 }
 
+fn ends(range: &[PublishedPort]) -> impl Iterator<Item = (Port, Port)> {
+    let mut ports = range.iter().filter(|port| port.protocol != Protocol::Sctp);
+    [ports.next(), ports.next_back()]
+        .into_iter()
+        .flatten()
+        .filter_map(|port| Some((port.host_port()?, port.target_port())))
+}
+
 impl Task {
-    /// Whether it has a listener behind a published port. `None` if it lacks that port, or if its host has not reported it.
+    /// Whether it has a listener behind a published port. `None` if it lacks that port, if its host has not reported it, or if it
+    /// listens at only this end of a range: the listeners of passive FTP and RTP come and go.
     #[must_use]
     pub fn listens_for(&self, published: Port) -> Option<bool> {
         let listening = self.status.listening_ports.as_ref()?;
-        self.spec.watched_ports().find(|(port, _)| *port == published).map(|(_, target)| listening.contains(&target))
+        let (range, (_, target)) = self
+            .spec
+            .port_ranges()
+            .find_map(|range| Some((range, ends(range).find(|(port, _)| *port == published)?)))?;
+        let listens = listening.contains(&target);
+        (!listens || ends(range).all(|(_, target)| listening.contains(&target))).then_some(listens)
     }
 
     /// Whether it should run and has not reached a terminal phase.

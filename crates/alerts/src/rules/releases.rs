@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use stack_model::alert::AlertKind;
+use stack_model::alert::{AlertKind, Severity};
 use stack_model::release::ReleaseOutcome;
 use stack_model::{ServiceKey, ServiceName, Timestamp};
 use stack_planner::release::Release;
@@ -46,7 +46,15 @@ pub(super) fn add(state: &State, now: Timestamp, findings: &mut BTreeMap<String,
                 || service_status(state, &failed).is_some_and(|status| !status.converged);
             // Once the service has recovered, its later problems are its own.
             let is_same_fault = now.since(ended_at) < HOUR || state.alerts.open.contains_key(&key);
-            if !(is_paused || is_stuck || (is_broken && is_same_fault)) {
+            // Its resolution would read as the end of the outage that it has announced.
+            let is_down = |service| {
+                findings
+                    .get(&service_key(&of_stack(service)))
+                    .is_some_and(|one| one.problem.severity == Severity::Critical)
+            };
+            let announced = state.alerts.open.get(&key).map(|open| open.alert.problem.severity);
+            let is_outage = announced == Some(Severity::Critical) && release.unproven.iter().any(is_down);
+            if !(is_paused || is_stuck || is_outage || (is_broken && is_same_fault)) {
                 continue;
             }
             for service in release.unproven.iter().chain([&failed.service]) {

@@ -6,6 +6,7 @@ use stack_impact::backends::{Login, backend, login};
 use stack_model::alert::{AlertKind, OOM_WINDOW, Severity};
 use stack_model::job::RunOutcome;
 use stack_model::release::ReleaseOutcome;
+use stack_model::report::LISTEN_TIMEOUT;
 use stack_model::spec::RestartCondition;
 use stack_model::{
     DesiredState, Exit, Health, Milliseconds, Phase, ServiceKey, ServiceName, Slot, StackName, Task, Timestamp,
@@ -53,7 +54,7 @@ pub(super) fn find(state: &State, now: Timestamp) -> Vec<Finding> {
             let failure = failure.or_else(|| subject.closed_route()).or_else(|| subject.missing_authenticator());
             let failure = failure.or_else(|| subject.out_of_memory()).or_else(|| subject.blocked_update());
             let failure = failure.or_else(|| subject.forgotten_update()).or_else(|| subject.newer_than_backup());
-            failure.or_else(|| subject.withheld_port())
+            failure.or_else(|| subject.withheld_port()).or_else(|| subject.missing_listener())
         }?;
         if subject.has_stand_in() {
             finding.problem.severity = Severity::Warning;
@@ -140,9 +141,14 @@ impl Subject<'_> {
 
     /// Whether it still works under its former name.
     fn has_stand_in(&self) -> bool {
-        let removed = self.state.services_of(&self.key.stack).filter(|(_, service)| service.removing);
-        let mut tasks = removed.flat_map(|(key, _)| self.state.tasks_of(key));
-        tasks.any(|task| self.serves(task) && renames::stood_in_for(self.state, task).any(|new| new == self.key))
+        self.stand_ins().next().is_some()
+    }
+
+    fn stand_ins(&self) -> impl Iterator<Item = (&ServiceKey, &Service)> {
+        let stands_in =
+            |task: &Task| self.serves(task) && renames::stood_in_for(self.state, task).any(|new| new == self.key);
+        let services = self.state.services_of(&self.key.stack);
+        services.filter(move |(key, service)| service.removing && self.state.tasks_of(key).any(stands_in))
     }
 
     /// The reports of a host that is down are stale.
@@ -302,11 +308,31 @@ impl Subject<'_> {
     }
 
     fn dead_port(&self) -> Option<Finding> {
-        let (port, target) = published_ports::dead_port(self.state, (self.key, self.service), |_| true)?;
+        let mut services = [(self.key, self.service)].into_iter().chain(self.stand_ins());
+        let (port, target) = services.find_map(|member| published_ports::dead_port(self.state, member, |_| true))?;
         let hint =
             format!("see `stack logs {}`; it must listen on 0.0.0.0:{target}, or no longer publish that", self.key);
         let summary = format!("accepts no connections on its published port {port}");
         Some(self.finding(AlertKind::MissingReplicas, &summary, hint).critical_if(true))
+    }
+
+    /// Other replicas still serve the port.
+    fn missing_listener(&self) -> Option<Finding> {
+        let served = &self.state.stacks.get(&self.key.stack)?.served_ports;
+        let has_started = |task: &&Task| task.ready_since.is_some_and(|since| self.now.since(since) >= LISTEN_TIMEOUT);
+        let refusing = self.live_tasks().filter(has_started).filter_map(|task| {
+            let mut ports = task.spec.watched_ports();
+            let (_, target) =
+                ports.find(|(port, _)| served.contains(port) && task.listens_for(*port) == Some(false))?;
+            Some(format!("{} does not listen on 0.0.0.0:{target}", located(self.state, task)))
+        });
+        let refusing: Vec<String> = refusing.collect();
+        refusing.first()?;
+        let hint = format!("`stack restart {}` replaces its tasks, and a health check would do so by itself", self.key);
+        Some(
+            self.finding(AlertKind::MissingReplicas, "has a replica that refuses a published port", hint)
+                .details(refusing),
+        )
     }
 
     fn closed_route(&self) -> Option<Finding> {

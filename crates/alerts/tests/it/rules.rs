@@ -629,3 +629,52 @@ fn a_dead_route_or_published_port_is_critical_also_while_a_rename_waits() {
         assert!(report(&mut watched, Some(80)).ends_with("accepts no connections for a.test"));
     }
 }
+
+fn listen(watched: &mut Watched, replica: usize, ports: &[u16]) {
+    let task = watched.cluster.active("app/web")[replica].id;
+    watched.cluster.say(task, |status| status.listening_ports = Some(ports.iter().copied().map(Port::tcp).collect()));
+}
+
+#[test]
+fn the_old_number_of_a_port_is_watched_while_its_release_waits() {
+    for name in ["web", "site"] {
+        let mut watched = Watched::with(1, stack("app", [("web", service("web").publish(80, Some(8080)))]));
+        listen(&mut watched, 0, &[80]);
+        let unfit = service("web").with(|spec| spec.placement.constraints = vec!["node.labels.a==b".parse().unwrap()]);
+        watched.cluster.deploy(stack("app", [(name, unfit.publish(80, Some(8081)))]));
+        watched.cluster.decide();
+        listen(&mut watched, 0, &[]);
+        assert!(watched.problems().iter().any(|one| one.summary.ends_with("its published port 8080/tcp")), "{name}");
+    }
+}
+
+#[test]
+fn one_replica_without_its_listener_is_a_warning() {
+    let mut watched = Watched::with(1, stack("app", [("web", service("web").replicas(2).publish(80, Some(8080)))]));
+    listen(&mut watched, 0, &[80]);
+    listen(&mut watched, 1, &[]);
+    watched.cluster.pass(60_000);
+    let [problem] = watched.problems().try_into().unwrap();
+    assert_eq!(problem.summary, "app/web has a replica that refuses a published port");
+    assert_eq!(problem.severity, stack_model::alert::Severity::Warning);
+    listen(&mut watched, 1, &[80]);
+    assert!(watched.problems().is_empty());
+}
+
+#[test]
+fn a_release_alert_is_not_resolved_during_the_outage_that_it_has_announced() {
+    let web = service("web").publish(80, Some(8080));
+    let mut watched = Watched::with(1, stack("app", [("web", web.clone())]));
+    listen(&mut watched, 0, &[80]);
+    listen(&mut watched, 0, &[]);
+    watched.cluster.deploy(stack("app", [("web", web.clone()), ("migrate", service("web").job(1, 1))]));
+    watched.cluster.decide();
+    let job = watched.cluster.active("app/migrate")[0].id;
+    watched.cluster.report_phase(job, Phase::Failed, "ended");
+    assert_eq!(watched.wait(300).len(), 1);
+    watched.cluster.deploy(stack("app", [("web", web)]));
+    let messages = watched.wait(300);
+    assert!(!messages.iter().any(|title| title.starts_with("resolved")), "{messages:?}");
+    listen(&mut watched, 0, &[80]);
+    assert!(watched.wait(300).iter().any(|title| title.starts_with("resolved")));
+}

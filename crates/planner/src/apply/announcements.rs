@@ -57,8 +57,8 @@ fn assigned(task: &Task) -> (DesiredState, Option<&RequestId>, (bool, bool, Opti
 }
 
 /// The mutable task fields that appear in network documents.
-const fn endpoint(task: &Task) -> (DesiredState, bool) {
-    (task.desired, task.status.ready)
+const fn endpoint(task: &Task) -> impl PartialEq {
+    (task.desired, task.status.ready, &task.status.listening_ports)
 }
 
 /// The network fields that appear in host assignments, excluding each host's own addresses.

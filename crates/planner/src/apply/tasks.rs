@@ -115,7 +115,7 @@ pub(super) fn take_report(state: &mut State, report: &Report) -> bool {
             networks::leave(state, id, &spec);
         }
         tracking::note_status(state, id, &before);
-        crate::rollout::published_ports::record(state, id);
+        crate::rollout::published_ports::record(state, id, &before);
         if is_unconfirmed && status.container.is_some() {
             confirm_or_stop(state, id, report);
         }

@@ -7,7 +7,7 @@ use stack_model::{
 };
 
 use crate::networks::encryption;
-use crate::networks::publishing::{former_ports, published};
+use crate::networks::publishing::{endpoint_ports, published};
 use crate::networks::standalone::StandaloneContainer;
 use crate::state::State;
 
@@ -53,6 +53,13 @@ pub fn network_document(state: &State, name: &str) -> Option<NetworkDocument> {
     let protocol = network.hosts.keys().filter_map(|node| Some(state.nodes.get(node)?.description.protocol)).min();
     let [has_task_names, has_task_ports] =
         [PROTOCOL_0_2, PROTOCOL_0_4].map(|needed| protocol.is_none_or(|all| all >= needed));
+    let tasks = network.tasks.keys().filter_map(|id| state.tasks.get(id));
+    let serving = tasks.filter(|task| endpoint_state(state, task) == EndpointState::Serving);
+    let accepted = serving
+        .flat_map(|task| {
+            task.spec.watched_ports().map(|(port, _)| port).filter(|port| task.listens_for(*port) == Some(true))
+        })
+        .collect();
     let endpoint = |(id, number): (&TaskId, &u32)| {
         let task = state.tasks.get(id)?;
         let endpoint = NetworkEndpoint {
@@ -62,7 +69,7 @@ pub fn network_document(state: &State, name: &str) -> Option<NetworkDocument> {
             addresses: network.addresses(*number),
             state: endpoint_state(state, task),
             names: if has_task_names { own_name(state, *id, task).into_iter().collect() } else { Vec::new() },
-            published: former_ports(state, name, task).filter(|_| has_task_ports),
+            published: endpoint_ports(state, name, task, &accepted).filter(|_| has_task_ports),
         };
         Some((*id, endpoint))
     };

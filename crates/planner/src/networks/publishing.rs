@@ -1,9 +1,11 @@
 //! Pure. Through which network a published port reaches a task.
 
 use std::cmp::Reverse;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use stack_model::spec::PublishedPort;
+use stack_model::report::Port;
+use stack_model::spec::{PublishMode, PublishedPort};
 use stack_model::{ServiceKey, Task, TaskSpec};
 
 use crate::state::State;
@@ -24,6 +26,30 @@ pub(crate) fn former_ports(state: &State, name: &str, task: &Task) -> Option<Vec
     let version = versions.find(|(declared, _)| declared.ports == task.spec.ports);
     let ports = version.map_or(&task.spec.ports, |(_, spec)| &spec.ports);
     Some(through(state, name, &task.spec, ports)).filter(|ports| *ports != published(state, name, &task.service))
+}
+
+/// [`former_ports`] without the mesh ports that the task would refuse. `accepted` are those that another task can serve.
+pub(crate) fn endpoint_ports(
+    state: &State,
+    name: &str,
+    task: &Task,
+    accepted: &BTreeSet<Port>,
+) -> Option<Vec<PublishedPort>> {
+    let former = former_ports(state, name, task);
+    let refuses = |port: &PublishedPort| {
+        port.mode == PublishMode::Ingress
+            && port.host_port().is_some_and(|port| accepted.contains(&port) && task.listens_for(port) == Some(false))
+    };
+    if !task.spec.ports.iter().any(refuses) {
+        return former;
+    }
+    Some(
+        former
+            .unwrap_or_else(|| published(state, name, &task.service))
+            .into_iter()
+            .filter(|port| !refuses(port))
+            .collect(),
+    )
 }
 
 /// All ports of a version use the network that has its default route, so that replies take the same path as requests. This includes

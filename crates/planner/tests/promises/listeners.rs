@@ -1,6 +1,7 @@
 //! An update replaces no further task while a new one refuses the port of its route.
 
 use stack_model::ingress::{AwaitedPort, IngressRoute, RouteProtocol};
+use stack_model::release::ReleaseOutcome::{self, Failed, Succeeded};
 use stack_model::report::Port;
 use stack_model::spec::FailureAction;
 use stack_model::{Phase, StackSpec, Task};
@@ -171,7 +172,7 @@ fn a_new_target_is_also_awaited_in_another_service_and_in_host_mode() {
         cluster.say(task.id, |status| (status.phase, status.listen_timed_out) = (Phase::Running, true));
         cluster.decide();
         assert!(cluster.active("app/web").iter().any(|task| task.id == old));
-        assert_eq!(crate::releases::outcomes(&cluster).pop(), Some(stack_model::release::ReleaseOutcome::Failed));
+        assert_eq!(crate::releases::outcomes(&cluster).pop(), Some(Failed));
     }
 }
 
@@ -190,7 +191,7 @@ fn the_published_ports_that_have_listeners_are_awaited() {
     };
     for (name, new) in [("web", web("web:2")), ("site", web("web:2")), ("web", web("web:1").replicas(2))] {
         let mut cluster = deployed(2, stack("app", [("web", web("web:1"))]));
-        listen(&mut cluster, "app/web", &[80, 2003]);
+        listen(&mut cluster, "app/web", &[80, 2000]);
         cluster.deploy(stack("app", [(name, new)]));
         cluster.decide();
         let task = cluster.active(&format!("app/{name}")).into_iter().max_by_key(|task| task.revision).unwrap();
@@ -211,22 +212,82 @@ fn a_port_with_a_new_number_is_awaited_like_its_old_one() {
     }
 }
 
+/// Ends a release whose tasks listen on these ports.
+fn outcome_with(cluster: &mut Cluster, service: &str, ports: &[u16]) -> ReleaseOutcome {
+    for _ in 0..70 {
+        cluster.decide();
+        cluster.follow_assignments();
+        listen(cluster, service, ports);
+        cluster.pass(1000);
+    }
+    crate::releases::outcomes(cluster).pop().unwrap()
+}
+
+#[test]
+fn a_range_must_keep_its_listeners_if_it_had_them_at_both_ends() {
+    let file = |first: u16| {
+        stack(
+            "app",
+            [("web", (0..5).fold(service("web"), |web, index| web.publish(first + index, Some(8000 + index))))],
+        )
+    };
+    for (listening, outcome) in [(&[80, 84][..], Failed), (&[80], Succeeded)] {
+        let mut cluster = deployed(1, file(80));
+        listen(&mut cluster, "app/web", listening);
+        cluster.deploy(file(90));
+        assert_eq!(outcome_with(&mut cluster, "app/web", &[]), outcome);
+    }
+}
+
+#[test]
+fn a_late_listener_counts_in_a_first_report_and_when_its_target_changes() {
+    let file = |image, target| stack("app", [("web", service(image).publish(target, Some(8080)))]);
+    for (was_closed, target, outcome) in [(false, 80, Failed), (true, 81, Failed), (true, 80, Succeeded)] {
+        let mut cluster = deployed(1, file("web:1", 80));
+        if was_closed {
+            listen(&mut cluster, "app/web", &[]);
+        }
+        cluster.pass(600_000);
+        listen(&mut cluster, "app/web", &[80]);
+        cluster.deploy(file("web:2", target));
+        assert_eq!(outcome_with(&mut cluster, "app/web", &[]), outcome, "{was_closed} {target}");
+    }
+}
+
+#[test]
+fn a_task_without_its_listener_leaves_the_mesh_while_another_has_one() {
+    let web = service("web").replicas(2).publish(80, Some(8080)).publish(5005, Some(5005));
+    let mut cluster = deployed(1, stack("app", [("web", web)]));
+    listen(&mut cluster, "app/web", &[]);
+    let document = |cluster: &Cluster| stack_planner::network_document(&cluster.state, "app_default").unwrap();
+    let (before, tasks) = (document(&cluster), cluster.active("app/web"));
+    assert!(before.endpoints.values().all(|endpoint| endpoint.published.is_none()));
+    cluster.say(tasks[0].id, |status| status.listening_ports = Some([Port::tcp(80)].into()));
+    let after = document(&cluster);
+    assert!(after.generation > before.generation && after.endpoints[&tasks[0].id].published.is_none());
+    assert!(after.endpoints[&tasks[1].id].published.iter().flatten().map(|port| port.target).eq([5005]));
+}
+
+#[test]
+fn a_removed_port_is_forgotten_with_its_last_task() {
+    let file = |web| stack("app", [("web", web)]);
+    let mut cluster = deployed(1, file(service("web").publish(80, Some(8080))));
+    listen(&mut cluster, "app/web", &[80]);
+    for web in [service("web"), service("web").publish(80, Some(8080))] {
+        cluster.deploy(file(web));
+        assert_eq!(outcome_with(&mut cluster, "app/web", &[]), Succeeded);
+    }
+}
+
 #[test]
 fn a_release_that_stops_first_fails_if_a_published_port_loses_its_listener() {
-    use stack_model::release::ReleaseOutcome::{Failed, Succeeded};
     let file = |name, image| stack("app", [(name, service(image).publish(80, Some(8080)))]);
     for name in ["web", "site"] {
         for (old, new, outcome) in [(&[80][..], &[][..], Failed), (&[80], &[80], Succeeded), (&[], &[], Succeeded)] {
             let mut cluster = deployed(1, file("web", "web:1"));
             listen(&mut cluster, "app/web", old);
             cluster.deploy(file(name, "web:2"));
-            for _ in 0..70 {
-                cluster.decide();
-                cluster.follow_assignments();
-                listen(&mut cluster, &format!("app/{name}"), new);
-                cluster.pass(1000);
-            }
-            assert_eq!(crate::releases::outcomes(&cluster).pop(), Some(outcome), "{name} {old:?} {new:?}");
+            assert_eq!(outcome_with(&mut cluster, &format!("app/{name}"), new), outcome, "{name} {old:?} {new:?}");
         }
     }
 }
