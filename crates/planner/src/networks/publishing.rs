@@ -36,9 +36,14 @@ pub(crate) fn endpoint_ports(
     accepted: &BTreeSet<Port>,
 ) -> Option<Vec<PublishedPort>> {
     let former = former_ports(state, name, task);
+    // A host finds its own task ready before the leader does. An old version that is healed awaits no listener.
+    let is_starting = former.is_some() && !task.status.ready && task.status.listening_ports.is_none();
+    let is_closed = |port| is_starting || task.listens_for(port) == Some(false);
     let refuses = |port: &PublishedPort| {
         port.mode == PublishMode::Ingress
-            && port.host_port().is_some_and(|port| accepted.contains(&port) && task.listens_for(port) == Some(false))
+            && port.host_port().is_some_and(|port| accepted.contains(&port) && is_closed(port))
+            // The ports of a range, as for passive FTP, open sooner than a report arrives, and must lead to the same task.
+            && task.spec.ports.iter().all(|other| other.target.abs_diff(port.target) != 1)
     };
     if !task.spec.ports.iter().any(refuses) {
         return former;

@@ -257,15 +257,16 @@ fn a_late_listener_counts_in_a_first_report_and_when_its_target_changes() {
 #[test]
 fn a_task_without_its_listener_leaves_the_mesh_while_another_has_one() {
     let web = service("web").replicas(2).publish(80, Some(8080)).publish(5005, Some(5005));
+    let web = web.publish(2000, Some(2000)).publish(2001, Some(2001));
     let mut cluster = deployed(1, stack("app", [("web", web)]));
     listen(&mut cluster, "app/web", &[]);
     let document = |cluster: &Cluster| stack_planner::network_document(&cluster.state, "app_default").unwrap();
     let (before, tasks) = (document(&cluster), cluster.active("app/web"));
     assert!(before.endpoints.values().all(|endpoint| endpoint.published.is_none()));
-    cluster.say(tasks[0].id, |status| status.listening_ports = Some([Port::tcp(80)].into()));
+    cluster.say(tasks[0].id, |status| status.listening_ports = Some([80, 2000].map(Port::tcp).into()));
     let after = document(&cluster);
     assert!(after.generation > before.generation && after.endpoints[&tasks[0].id].published.is_none());
-    assert!(after.endpoints[&tasks[1].id].published.iter().flatten().map(|port| port.target).eq([5005]));
+    assert!(after.endpoints[&tasks[1].id].published.iter().flatten().map(|port| port.target).eq([5005, 2000, 2001]));
 }
 
 #[test]

@@ -177,6 +177,25 @@ fn a_partner_that_starts_first_stays_available_while_its_sidecar_leaves_with_a_p
 }
 
 #[test]
+fn a_partner_that_is_healed_without_its_former_sidecar_does_not_get_its_port() {
+    let [vpn, web] = ["vpn", "web"].map(|image| service(image).replicas(2));
+    let mut cluster = deployed(2, pair(vpn.clone().publish(80, Some(8080)), service("web")));
+    let old = cluster.active("app/vpn");
+    for task in &old {
+        cluster.say(task.id, |status| status.listening_ports = Some([stack_model::report::Port::tcp(80)].into()));
+    }
+    cluster.deploy(stack("app", [("vpn", vpn), ("web", web.publish(80, Some(8080)))]));
+    let healed = (0..20).find_map(|_| {
+        cluster.follow_assignments();
+        cluster.pass(1000);
+        cluster.decide();
+        cluster.active("app/vpn").into_iter().find(|task| old.iter().all(|old| old.id != task.id))
+    });
+    let document = network_document(&cluster.state, "app_default").unwrap();
+    assert_eq!(document.endpoints[&healed.unwrap().id].published, Some(Vec::new()));
+}
+
+#[test]
 fn the_volume_of_a_service_that_becomes_a_sidecar_can_move_to_its_partner() {
     let spec = |is_sidecar: bool| {
         let on = |name: &str, node: &str| {
