@@ -92,6 +92,9 @@ pub struct HeartbeatResponse {
     /// The node's Raft membership. Sent only to nodes that can change their role.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub seat: Option<Seat>,
+    /// The leader reaches no majority, so it cannot replace lost tasks. Not sent to nodes of earlier releases.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub lacks_quorum: bool,
 }
 
 /// A node's Raft membership.

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use stack_model::ingress::{
-    ANY_HOST, IngressDocument, IngressRoute, IngressSettings, OlderTasks, ServedRoute, Tls, wildcard_of,
+    ANY_HOST, IngressDocument, IngressRoute, IngressSettings, OlderTasks, RestoredRoutes, ServedRoute, Tls, wildcard_of,
 };
 use stack_model::node::PROTOCOL_0_4;
 use stack_model::{Node, NodeId, StackName};
@@ -20,8 +20,12 @@ use crate::backends::login;
 pub fn document_for(state: &State, node: NodeId) -> IngressDocument {
     let is_current =
         |node: &&Node| node.description.protocol >= PROTOCOL_0_4 && state.controllers_support(PROTOCOL_0_4);
+    let was_absent = state.reconciliation.as_ref().is_some_and(|found| found.absent.contains(&node));
     let node = state.nodes.get(&node).filter(is_current);
-    let restored = node.and(state.ingress.restored.as_deref()).cloned();
+    // That such a host has the routes of the backup does not show that no later ones exist.
+    let restored = node
+        .and(state.ingress.restored.as_deref())
+        .map(|restored| RestoredRoutes { backup: restored.backup + u64::from(was_absent), ..restored.clone() });
     IngressDocument { is_drained: node.is_some_and(is_drained), restored, ..document(state) }
 }
 

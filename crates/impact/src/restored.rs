@@ -17,6 +17,15 @@ pub fn is_unverified(state: &State, stack: &StackName) -> bool {
         || (!state.stacks.contains_key(stack) && awaited_hosts(state).is_some())
 }
 
+/// The hosts that may run a service in a newer version than the backup has, unless one that has reported runs it.
+#[must_use]
+pub fn awaited_for(state: &State, key: &ServiceKey) -> Option<String> {
+    let is_undecided = state.reconciliation.as_ref().is_some_and(|found| !found.is_decided(key));
+    let is_reported = || state.tasks_of(key).any(|task| task.is_active() && !state.is_pending(task.node));
+    let is_known = !is_undecided || !state.unverified.stacks.contains(&key.stack) || !state.services.contains_key(key);
+    if is_known || is_reported() { None } else { awaited_hosts(state) }
+}
+
 /// Whether the cluster stores an image, and has not changed its tags since the restore.
 #[must_use]
 pub fn is_image_of_backup(state: &State, digest: &Digest) -> bool {

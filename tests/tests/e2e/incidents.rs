@@ -95,6 +95,36 @@ fn ctrl_c_says_that_the_release_goes_on_and_an_abort_names_its_migration() {
 }
 
 #[test]
+fn every_command_that_stops_a_migration_says_so() {
+    let (cluster, job) = (cluster(1, 1, &[]), "shop/web-pre-start-1");
+    cluster.stack_ok(&["deploy", &file(&cluster, "pre_start: [{command: [sleep, '9999']}]"), "--detach"]);
+    let steps = [
+        (format!("restart {job}"), None),
+        ("stop shop".to_owned(), Some("start shop --detach".to_owned())),
+        (format!("scale {job}=0"), Some(format!("scale {job}=1 --detach"))),
+        ("node drain node1".to_owned(), Some("node activate node1".to_owned())),
+        ("rm shop".to_owned(), None),
+    ];
+    let mut interrupted = Vec::new();
+    for (command, undo) in steps {
+        interrupted.push(cluster.wait("a new run", || {
+            let tasks = cluster.json(&["ps", job]);
+            let runs = |task: &&serde_json::Value| task["pid"].is_number() && !interrupted.contains(&task["id"]);
+            tasks.as_array().unwrap().iter().find(runs).map(|task| task["id"].clone()).ok_or(tasks)
+        }));
+        let detach = command.starts_with("restart").then_some("--detach");
+        let output = cluster.stack(&Vec::from_iter(command.split(' ').chain(detach)));
+        let is_reported = output.status.success() && text(&output).contains(&format!("the job {job} is still running"));
+        assert!(is_reported, "{command}: {}", text(&output));
+        if let Some(undo) = undo {
+            cluster.wait_ready(job, 0);
+            cluster.stack_ok(&Vec::from_iter(undo.split(' ')));
+        }
+    }
+    cluster.down();
+}
+
+#[test]
 fn a_host_with_little_memory_is_reported_and_spared() {
     let cluster = cluster(2, 1, &[]);
     // As LXCFS does it.

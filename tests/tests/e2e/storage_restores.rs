@@ -2,9 +2,9 @@
 
 use stack_testenv::namespaced::{NamespacedCluster, text};
 
-use crate::failover_cluster;
 use crate::inventory::rebuild;
 use crate::storage::{must, shell};
+use crate::{cluster, failover_cluster};
 
 fn project(stack: &str, version: &str, volume: &str) -> String {
     format!(
@@ -256,5 +256,37 @@ fn a_promotion_after_the_backup_is_not_undone() {
     });
     wait_for_text(&cluster, &["rollout", "status", "shop"], "succeeded");
     assert_eq!(running(), promoted);
+    cluster.down();
+}
+
+#[test]
+fn no_command_returns_to_the_backup_while_a_host_may_run_a_newer_version() {
+    let cluster = cluster(2, 1, &[]);
+    deploy(&cluster, "shop", "one", "{}");
+    let failing = cluster.file("app.yml", &project("shop", "two", "{}").replace("echo", "exit 1; echo"));
+    assert!(!cluster.stack(&["deploy", &failing]).status.success());
+    restore_after(&cluster, || {
+        deploy(&cluster, "shop", "three", "{}");
+        cluster.dev(&["kill", "node2"]);
+    });
+    let commands = [
+        "rollback shop",
+        "rollback shop/db",
+        "rollout abort shop",
+        "rollout resume shop",
+        "scale shop/db=2",
+        "stop shop",
+    ];
+    for command in commands {
+        let output = cluster.stack(&Vec::from_iter(command.split(' ')));
+        let is_rejected = !output.status.success() && text(&output).contains("newer than the restored backup on node2");
+        assert!(is_rejected, "{command}: {}", text(&output));
+    }
+    assert!(!must(&cluster, &["status"]).contains("stack rollback"));
+    cluster.dev(&["restart", "node2"]);
+    wait_for_text(&cluster, &["status"], "shop/db runs a version that the restored backup lacks");
+    assert!(!must(&cluster, &["status"]).contains("of shop failed"));
+    cluster.wait_ready("shop/db", 1);
+    assert_eq!(shell(&cluster, "shop/db", "cat /data/starts"), "one three three");
     cluster.down();
 }

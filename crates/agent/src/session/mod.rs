@@ -125,7 +125,7 @@ pub struct Session {
     admitted: watch::Sender<bool>,
     /// When a leader first accepted this incarnation.
     known_since: OnceLock<Instant>,
-    /// Whether a leader has answered the last heartbeat.
+    /// Whether a leader with a quorum has answered the last heartbeat.
     has_leader: AtomicBool,
     /// When a leader of an older version was last seen.
     older_leader: Mutex<Option<Instant>>,
@@ -324,7 +324,7 @@ impl Session {
             let request = HeartbeatRequest { node: self.config.node, life: self.incarnation() };
             let answer: Result<HeartbeatResponse, _> =
                 self.leader.call(routes::NODE_HEARTBEAT, None::<&()>, Some(&request), HEARTBEAT_TIMEOUT).await;
-            self.has_leader.store(answer.is_ok(), Ordering::Relaxed);
+            self.has_leader.store(answer.as_ref().is_ok_and(|response| !response.lacks_quorum), Ordering::Relaxed);
             match answer {
                 Ok(response) => {
                     if failures >= FAILURES_BEFORE_WARNING {

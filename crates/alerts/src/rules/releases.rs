@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use stack_impact::restored;
 use stack_model::alert::{AlertKind, Severity};
 use stack_model::release::ReleaseOutcome;
 use stack_model::{ServiceKey, ServiceName, Timestamp};
@@ -26,7 +27,9 @@ fn last_decided(stack: &Stack) -> Option<(u64, &Release)> {
 
 pub(super) fn add(state: &State, now: Timestamp, findings: &mut BTreeMap<String, Finding>) {
     for (name, stack) in state.stacks.iter().filter(|(_, stack)| !stack.removing) {
-        let Some((revision, release)) = last_decided(stack) else { continue };
+        // The history of a restored backup lacks the releases that have followed.
+        let is_outdated = state.newer_tasks().any(|task| task.service.stack == *name);
+        let Some((revision, release)) = last_decided(stack).filter(|_| !is_outdated) else { continue };
         // A release that an operator has aborted names no service.
         let (Some(failed), Some(ended_at)) = (&release.failed_service, release.ended_at) else { continue };
         let of_stack = |service: &ServiceName| ServiceKey { stack: name.clone(), service: service.clone() };
@@ -69,7 +72,9 @@ pub(super) fn add(state: &State, now: Timestamp, findings: &mut BTreeMap<String,
             } else {
                 format!("`stack ps {failed}` shows its tasks")
             };
-            let has_no_target = release.is_first || rollback::choose(stack, Scope::Stack).is_none();
+            let has_no_target = release.is_first
+                || rollback::choose(stack, Scope::Stack).is_none()
+                || state.services_of(name).any(|(key, _)| restored::awaited_for(state, key).is_some());
             ("failed", if has_no_target { hint } else { format!("{hint}, and `stack rollback {name}` undoes it") })
         };
         let summary = format!("release {revision} of {name} {summary}");

@@ -209,7 +209,7 @@ routes! {
         STACKS = "GET" "/v1/stacks" View none => [StackView], "List stacks";
         STACK = "GET" "/v1/stacks/{stack}" View none => StackDetail, "Inspect a stack";
         DEPLOY = "PUT" "/v1/stacks/{stack}" Deploy DeployRequest => DeployResponse, "Deploy a stack";
-        REMOVE_STACK = "DELETE" "/v1/stacks/{stack}" Deploy none => Written, "Remove a stack";
+        REMOVE_STACK = "DELETE" "/v1/stacks/{stack}" Deploy none => WrittenWithWarnings, "Remove a stack";
         PREVIEW_MOUNT = "POST" "/v1/stacks/{stack}/mounts/preview" Deploy MountRequest => MountPreview, "Compare the files of a relative mount with the cluster";
         AUTHORIZE = "POST" "/v1/stacks/{stack}/authorize" Deploy AuthorizeRequest => Written, "Check the rights for a deploy before its uploads, and reserve the names of its builds";
         PLAN = "POST" "/v1/stacks/{stack}/plan" Deploy DeployRequest => PlanView, "Preview a deploy";
@@ -368,9 +368,9 @@ routes! {
     }
     OF_CHANGES {
         SCALE = "POST" "/v1/scale" Deploy ScaleRequest => WrittenWithWarnings, "Change replica counts";
-        RESTART = "POST" "/v1/restart" Deploy RestartRequest => Written, "Replace the tasks of services with identical ones";
-        STOP = "POST" "/v1/stop" Deploy ServicesRequest => Written, "Stop services until they are started or deployed";
-        START = "POST" "/v1/start" Deploy ServicesRequest => Written, "Start stopped services";
+        RESTART = "POST" "/v1/restart" Deploy RestartRequest => WrittenWithWarnings, "Replace the tasks of services with identical ones";
+        STOP = "POST" "/v1/stop" Deploy ServicesRequest => WrittenWithWarnings, "Stop services until they are started or deployed";
+        START = "POST" "/v1/start" Deploy ServicesRequest => WrittenWithWarnings, "Start stopped services";
         EDIT_STACK = "PATCH" "/v1/stacks/{stack}" Deploy EditStackRequest => Written, "Create, change or remove one service";
         STACK_HISTORY = "GET" "/v1/stacks/{stack}/history" View none => [VersionView], "List a stack's recent versions";
         ROLLBACK = "POST" "/v1/stacks/{stack}/rollback" ?RollbackQuery Deploy RollbackRequest => RollbackResponse, "Roll back a stack or service to a previous version";

@@ -168,7 +168,9 @@ pub async fn restore(session: &Session, opened: Opened, advertise: Option<Socket
     output::warning(
         "users and tokens that were revoked since then are valid again: check `stack user ls` and `stack token ls`",
     );
-    output::warning("later access rules of routes are lost, unless a previous host returns");
+    output::warning(
+        "routes lack their later access rules until a deploy. A path is closed only once a host that knew its rule has returned",
+    );
     output::note(
         "later changes of that state are lost, but newer tasks and volumes stay: deploy the current files. Stacks that were \
          removed since are back; a service whose storage or subnet a newer one has taken over is stopped",

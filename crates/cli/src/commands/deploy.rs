@@ -9,8 +9,7 @@ use stack_api::bodies::{AuthorizeRequest, DeployRequest, ScaleRequest};
 use stack_api::releases::{ReleaseRequest, ReleaseSettings};
 use stack_api::routes::{self, Route};
 use stack_api::views::{
-    DeployResponse, ImageSource, NodeView, ResolvedImage, ServiceView, TaskView, VolumeView, Written,
-    WrittenWithWarnings,
+    DeployResponse, ImageSource, NodeView, ResolvedImage, ServiceView, TaskView, VolumeView, WrittenWithWarnings,
 };
 use stack_api::{Client, ClientError, ErrorBody, ErrorCode};
 use stack_model::node::PROTOCOL_0_3;
@@ -329,8 +328,9 @@ pub async fn remove(session: &Session, stack: &str, detach: bool, timeout: Durat
     // Older controllers cannot list volumes.
     let volumes: Vec<VolumeView> = client.invoke(routes::VOLUMES, &[], timeouts.quick()).await.unwrap_or_default();
     let (mut unconfirmed, routes) = tokio::join!(Unconfirmed::of(&client, stack), RouteReport::begin(&client, stack));
-    if let Err(error) = client.invoke::<Written>(routes::REMOVE_STACK, &[stack], timeouts.quick()).await {
-        return Err(suggest_stack(&client, error.into(), stack).await);
+    match client.invoke::<WrittenWithWarnings>(routes::REMOVE_STACK, &[stack], timeouts.quick()).await {
+        Ok(written) => written.data_warnings.iter().for_each(|warning| output::data_warning(warning)),
+        Err(error) => return Err(suggest_stack(&client, error.into(), stack).await),
     }
     routes.warn_after_removal(&client).await;
     let is_of_it = |volume: &&VolumeView| volume.services.iter().any(|service| service.stack.as_str() == stack);

@@ -69,8 +69,10 @@ pub async fn run(session: &Session, command: NodeCommand) -> Result<ExitCode, Fa
                 node_drain::check_movable(&client, &before).await?;
             }
             let replicas = node_drain::replicas_on(&client, &node).await?;
+            let jobs = node_drain::running_jobs(&client, &node).await?;
             let request = UpdateNodeRequest { availability: Some(Availability::Drain), ..Default::default() };
             let node = update(&client, &node, &request).await?;
+            jobs.iter().for_each(|warning| output::data_warning(warning));
             return node_drain::finish_drain(&client, &node.name, &replicas, (move_volumes, wait), timeout).await;
         }
         NodeCommand::Activate { node } => {

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use stack_api::bodies::TaskQuery;
 use stack_api::releases::{EvictionStage, EvictionView};
-use stack_api::views::{ClusterImageView, NodeView, TaskView, VolumeView};
+use stack_api::views::{ClusterImageView, NodeView, ServiceView, TaskView, VolumeView};
 use stack_api::{Client, ErrorCode, routes};
 use stack_model::{Availability, Milliseconds, Readiness, ServiceKey, Slot};
 
@@ -44,6 +44,20 @@ async fn tasks_on(client: &Client, node: &str) -> Result<Vec<TaskView>, Failure>
 pub async fn replicas_on(client: &Client, node: &str) -> Result<BTreeSet<(ServiceKey, Slot)>, Failure> {
     let tasks = tasks_on(client, node).await?;
     Ok(tasks.into_iter().filter(|task| task.ready).map(|task| (task.service, task.slot)).collect())
+}
+
+/// Warnings about the migrations and other jobs that a drain of the node interrupts. Scheduled ones are meant to be repeated.
+pub async fn running_jobs(client: &Client, node: &str) -> Result<Vec<String>, Failure> {
+    let (tasks, services) = (tasks_on(client, node).await?, client.invoke(routes::SERVICES, &[], QUICK).await);
+    let services: Vec<ServiceView> = lookup::for_warnings(services).unwrap_or_default();
+    let runs = |job: &&ServiceView| tasks.iter().any(|task| task.service == job.key && task.pid.is_some());
+    let jobs = services.iter().filter(|service| service.job.is_some() && service.schedule.is_none()).filter(runs);
+    let warning = |ServiceView { key, .. }: &ServiceView| {
+        format!(
+            "the job {key} is still running on {node}. Unless its data holds it there, it is stopped and starts over"
+        )
+    };
+    Ok(jobs.map(warning).collect())
 }
 
 /// Rejects a drain with `--move-volumes` that would send replicas away from data that no move can carry.

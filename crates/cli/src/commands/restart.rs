@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use stack_api::bodies::RestartRequest;
-use stack_api::views::{DeployResponse, ServiceView, TaskView, Written};
+use stack_api::views::{DeployResponse, ServiceView, TaskView, WrittenWithWarnings};
 use stack_api::{Client, routes};
 use stack_model::{DesiredState, ServiceKey, StackName, TaskId};
 
@@ -49,7 +49,9 @@ pub async fn restart(
     tasks.retain(|(_, service)| !services.contains(service));
     asked.extend(tasks.iter().map(|(_, service)| service.clone()));
     let request = RestartRequest { services, before: None, tasks: tasks.into_iter().map(|(task, _)| task).collect() };
-    let written: Written = client.call(routes::RESTART, &[], None::<&()>, Some(&request), timeouts.quick()).await?;
+    let written: WrittenWithWarnings =
+        client.call(routes::RESTART, &[], None::<&()>, Some(&request), timeouts.quick()).await?;
+    written.data_warnings.iter().for_each(|warning| output::data_warning(warning));
     if !written.changed {
         output::progress("there is nothing to restart");
     }
@@ -96,6 +98,8 @@ pub async fn restart_rest(
         all.into_iter().map(|view| view.key).filter(|key| key.stack == *stack).collect();
     let request =
         RestartRequest { services, before: deployed.changed.then_some(deployed.revision), tasks: BTreeSet::new() };
-    let _: Written = client.call(routes::RESTART, &[], None::<&()>, Some(&request), timeout.quick()).await?;
+    let written: WrittenWithWarnings =
+        client.call(routes::RESTART, &[], None::<&()>, Some(&request), timeout.quick()).await?;
+    written.data_warnings.iter().for_each(|warning| output::data_warning(warning));
     Ok(())
 }

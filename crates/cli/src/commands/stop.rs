@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use stack_api::changes::ServicesRequest;
-use stack_api::views::{TaskView, Written};
+use stack_api::views::{TaskView, Written, WrittenWithWarnings};
 use stack_api::{Client, routes};
 use stack_model::{ServiceKey, StackName};
 
@@ -40,7 +40,9 @@ pub async fn stop(session: &Session, names: &[String], detach: bool, timeout: Du
     let timeouts = Timeouts::new(timeout);
     let client = session.client()?;
     let request = ServicesRequest { services: services(&client, names).await? };
-    let written: Written = client.call(routes::STOP, &[], None::<&()>, Some(&request), timeouts.quick()).await?;
+    let written: WrittenWithWarnings =
+        client.call(routes::STOP, &[], None::<&()>, Some(&request), timeouts.quick()).await?;
+    written.data_warnings.iter().for_each(|warning| output::data_warning(warning));
     if !written.changed {
         output::progress("nothing is running");
     }

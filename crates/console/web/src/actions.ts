@@ -6,13 +6,16 @@ import type { Action } from "./ui/confirm";
 
 const HOUR = 3_600_000;
 
+const withWarnings = (message: string) => (written: Schemas["WrittenWithWarnings"]) =>
+  [message, ...(written.data_warnings ?? [])].join(". Warning: ");
+
 export const restart = (key: string): Action => ({
   verb: "Restart",
   subject: key,
   explanation: "Its tasks are replaced by identical ones, as in a rolling update.",
   destructive: true,
   command: () => command("restart", key),
-  run: () => send("post", "/v1/restart", { body: { services: [key] } }).then(() => `${key} is restarting`),
+  run: () => send("post", "/v1/restart", { body: { services: [key] } }).then(withWarnings(`${key} is restarting`)),
 });
 
 export const scale = (key: string, replicas: number): Action => ({
@@ -22,7 +25,7 @@ export const scale = (key: string, replicas: number): Action => ({
   input: { label: "Replicas", initial: replicas, min: 0 },
   command: (count) => command("scale", `${key}=${count}`),
   run: (count) =>
-    send("post", "/v1/scale", { body: { replicas: { [key]: count } } }).then(() => `${key} is scaling to ${count}`),
+    send("post", "/v1/scale", { body: { replicas: { [key]: count } } }).then(withWarnings(`${key} is scaling to ${count}`)),
 });
 
 export const stop = (key: string): Action => ({
@@ -31,7 +34,7 @@ export const stop = (key: string): Action => ({
   explanation: "It has no tasks until it is started or deployed. Its volumes keep their data.",
   destructive: true,
   command: () => command("stop", key),
-  run: () => send("post", "/v1/stop", { body: { services: [key] } }).then(() => `${key} is stopping`),
+  run: () => send("post", "/v1/stop", { body: { services: [key] } }).then(withWarnings(`${key} is stopping`)),
 });
 
 export const start = (key: string): Action => ({

@@ -19,10 +19,11 @@ use stack_planner::volumes::reconciliation;
 use stack_planner::volumes::writers::{self, BlockedHandover};
 use stack_planner::{Command, Entry, Service, State, is_current};
 
-use super::{Failure, ingress_checks, route_changes, shipping, volumes};
+use super::{Failure, awaited_hosts, ingress_checks, route_changes, shipping, volumes};
 
 /// The time of the state is that of its last entry, which may be long before `now`.
 pub(super) fn check(state: &State, command: &Command, now: Timestamp) -> Result<(), Failure> {
+    awaited_hosts::check(state, command)?;
     check_handovers(state, command)?;
     check_working_replicas_stay(state, command)?;
     check_atomic(state, command)?;

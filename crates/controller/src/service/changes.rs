@@ -171,17 +171,25 @@ fn check_restartable(state: &State, key: &ServiceKey) -> Result<(), Failure> {
 pub async fn scale(context: &Context, body: ScaleRequest) -> Result<WrittenWithWarnings, Failure> {
     tracing::info!(services = listed(body.replicas.iter().map(|(key, count)| format!("{key}={count}"))), "scale");
     let before = context.store.state();
-    let Written { revision, changed } = context.write(Command::Scale { replicas: body.replicas.clone() }).await?;
-    Ok(WrittenWithWarnings { revision, changed, data_warnings: data_warnings::of_scaling(&before, &body.replicas) })
+    let written = context.write(Command::Scale { replicas: body.replicas.clone() }).await?;
+    let mut response = releases::with_interrupted_jobs(context, &before, stacks(body.replicas.keys()), written).await;
+    response.data_warnings.extend(data_warnings::of_scaling(&before, &body.replicas));
+    Ok(response)
 }
 
-pub async fn restart(context: &Context, body: RestartRequest) -> Result<Written, Failure> {
+fn stacks<'a>(services: impl IntoIterator<Item = &'a ServiceKey>) -> BTreeSet<StackName> {
+    services.into_iter().map(|key| key.stack.clone()).collect()
+}
+
+pub async fn restart(context: &Context, body: RestartRequest) -> Result<WrittenWithWarnings, Failure> {
     let state = context.read().await?;
     if let Some(task) = body.tasks.iter().find(|task| !state.tasks.contains_key(*task)) {
         return Err(Failure::new(ErrorCode::NotFound, format!("there is no task {task}")));
     }
     body.services.iter().try_for_each(|key| check_restartable(&state, key))?;
     tracing::info!(services = listed(&body.services), tasks = listed(&body.tasks), "restart");
+    let of_tasks = body.tasks.iter().filter_map(|task| state.tasks.get(task)).map(|task| &task.service);
+    let stacks = stacks(body.services.iter().chain(of_tasks));
     let mut applied = Applied { revision: state.revision, changed: false, skipped: 0 };
     if !body.services.is_empty() || body.tasks.is_empty() {
         let command = Command::Restart { services: body.services, before: body.before };
@@ -191,7 +199,7 @@ pub async fn restart(context: &Context, body: RestartRequest) -> Result<Written,
         let stopped = context.propose(replace(body.tasks)).await?;
         applied = Applied { changed: applied.changed || stopped.changed, ..stopped };
     }
-    Ok(written(applied))
+    Ok(releases::with_interrupted_jobs(context, &state, stacks, written(applied)).await)
 }
 
 /// Stops individual tasks. The leader then refills their slots.
@@ -200,8 +208,13 @@ fn replace(tasks: BTreeSet<TaskId>) -> Command {
     Command::Commit { plan: Plan { changes, wake_at: None } }
 }
 
-pub async fn set_stopped(context: &Context, stopped: bool, body: ServicesRequest) -> Result<Written, Failure> {
-    context.store.read_barrier().await?;
+pub async fn set_stopped(
+    context: &Context,
+    stopped: bool,
+    body: ServicesRequest,
+) -> Result<WrittenWithWarnings, Failure> {
+    let (before, stacks) = (context.read().await?, stacks(&body.services));
     tracing::info!(services = listed(&body.services), "{}", if stopped { "stop" } else { "start" });
-    context.write(Command::SetStopped { services: body.services, stopped, temporary: false }).await
+    let written = context.write(Command::SetStopped { services: body.services, stopped, temporary: false }).await?;
+    Ok(releases::with_interrupted_jobs(context, &before, stacks, written).await)
 }

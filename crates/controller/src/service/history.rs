@@ -176,9 +176,10 @@ pub async fn rollback(
     let stack = find(&state, &name)?;
     // The previous version in the history is not the one before that of a newer task.
     let is_meant =
-        |key: &&ServiceKey| asked.to.is_none() && asked.service.as_ref().is_none_or(|one| *one == key.service);
-    let mut newer = state.newer_tasks().map(|task| &task.service).filter(|key| key.stack == name).filter(is_meant);
-    newer.try_for_each(|key| check_replaceable(&state, key))?;
+        |service: &ServiceName| asked.to.is_none() && asked.service.as_ref().is_none_or(|one| one == service);
+    let newer = state.newer_tasks().map(|task| &task.service).filter(|key| key.stack == name);
+    newer.filter(|key| is_meant(&key.service)).try_for_each(|key| check_replaceable(&state, key))?;
+    super::awaited_hosts::check_stack(&state, &name, is_meant)?;
     let (to, spec) = former(stack, &name, &asked)?;
     let kept = spec.as_ref().zip(asked.service.as_ref()).map(|(spec, service)| kept_files(stack, to, spec, service));
     let kept = kept.transpose()?.unwrap_or_default();

@@ -16,6 +16,7 @@ mod admission;
 pub mod alerts;
 pub mod audit;
 mod authentication;
+mod awaited_hosts;
 pub mod backup;
 pub mod builds;
 pub mod ca;

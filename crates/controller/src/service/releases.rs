@@ -7,7 +7,7 @@ use stack_api::releases::{LockRequest, ReleaseView, RolloutRequest};
 use stack_api::views::{Written, WrittenWithWarnings};
 use stack_model::node::PROTOCOL_0_3;
 use stack_model::release::RolloutAction;
-use stack_model::{Contents, ServiceKey, ServiceName, StackName, StackSpec, Task};
+use stack_model::{Contents, ServiceKey, ServiceName, Slot, StackName, StackSpec, Task};
 use stack_planner::release::ReleaseOptions;
 use stack_planner::release::rollback::{effective_target, rollout_command};
 use stack_planner::rollout::verdict::{Evaluation, evaluate, is_stalled};
@@ -100,6 +100,20 @@ pub(super) fn restored_by_abort(state: &State, command: &Command) -> Option<Stac
     effective_target(state, stack, target.clone())?.spec(stack)
 }
 
+/// The response to a change of services, with [`interrupted_jobs`] of their stacks.
+pub(super) async fn with_interrupted_jobs(
+    context: &Context,
+    before: &State,
+    stacks: BTreeSet<StackName>,
+    Written { revision, changed }: Written,
+) -> WrittenWithWarnings {
+    let mut data_warnings = Vec::new();
+    for stack in &stacks {
+        data_warnings.extend(interrupted_jobs(context, before, stack).await);
+    }
+    WrittenWithWarnings { revision, changed, data_warnings }
+}
+
 /// Warnings about the jobs that were running before a change, and that it stops.
 pub(super) async fn interrupted_jobs(context: &Context, before: &State, name: &StackName) -> Vec<String> {
     let is_job = |service| before.stacks.get(name).is_some_and(|stack| stack.spec.runs_once(service));
@@ -112,11 +126,12 @@ pub(super) async fn interrupted_jobs(context: &Context, before: &State, name: &S
     // The change has succeeded, so an error must not fail the request.
     let after = context.read().await.unwrap_or_else(|_| context.store.state());
     let continues = |task: &Task| {
-        after.services.get(&task.service).is_some_and(|job| !job.removing && !job.is_idle() && is_current(job, task))
-            || after
-                .tasks
-                .get(&task.id)
-                .is_some_and(|now| now.status.exit_code == Some(0) && now.desired == task.desired)
+        let Some(now) = after.tasks.get(&task.id).filter(|now| now.desired == task.desired) else { return false };
+        let is_wanted = |job: &Service| {
+            let is_surplus = job.spec.mode.slots().is_some_and(|count| task.slot > Slot::Replica(count));
+            !(job.removing || job.is_idle() || is_surplus) && is_current(job, task)
+        };
+        after.services.get(&task.service).is_some_and(is_wanted) || now.status.exit_code == Some(0)
     };
     let stopped: BTreeSet<_> = running.into_iter().filter(|task| !continues(task)).map(|task| &task.service).collect();
     let warning = |job| {

@@ -128,9 +128,11 @@ pub async fn heartbeat(context: &Context, body: HeartbeatRequest) -> Result<Hear
     let clone_address = only_one_host(context, body.node, body.life.as_ref())?;
     context.control.heard(body.node);
     let state = context.store.state();
-    let has_roles = state.nodes.get(&body.node).is_some_and(|node| node.description.protocol >= PROTOCOL_0_2);
+    let supports = |protocol| state.nodes.get(&body.node).is_some_and(|node| node.description.protocol >= protocol);
     Ok(HeartbeatResponse {
-        seat: has_roles.then(|| roles::seat(&state, body.node)),
+        seat: supports(PROTOCOL_0_2).then(|| roles::seat(&state, body.node)),
+        // An error would send the node to the lost controllers, and its heartbeats would pause for their timeouts.
+        lacks_quorum: supports(PROTOCOL_0_4) && !context.store.is_in_touch(),
         controllers: views::controller_addresses(&state),
         keys_in_force: acknowledged_announcement(&state, body.node),
         twin: clone_address,

@@ -6,7 +6,9 @@ use std::time::Duration;
 use stack_api::ErrorCode;
 use stack_api::bodies::{AuthorizeRequest, DeployRequest, StackQuery, StatusQuery};
 use stack_api::releases::{ReleaseRequest, ReleaseSettings};
-use stack_api::views::{DeployResponse, PlanView, ServiceView, StackDetail, StackStatus, StackView, Written};
+use stack_api::views::{
+    DeployResponse, PlanView, ServiceView, StackDetail, StackStatus, StackView, Written, WrittenWithWarnings,
+};
 use stack_model::node::PROTOCOL_0_3;
 use stack_model::spec::{MountSource, ServiceSpec, StackSpec};
 use stack_model::{Contents, ServiceName, StackName};
@@ -263,8 +265,10 @@ pub async fn plan(
     Ok(PlanView { data_warnings, ..view.map_err(|rejected| Failure::from(*rejected))? })
 }
 
-pub async fn remove(context: &Context, stack: StackName) -> Result<Written, Failure> {
-    context.write(Command::RemoveStack { stack }).await
+pub async fn remove(context: &Context, stack: StackName) -> Result<WrittenWithWarnings, Failure> {
+    let before = context.store.state();
+    let written = context.write(Command::RemoveStack { stack: stack.clone() }).await?;
+    Ok(releases::with_interrupted_jobs(context, &before, [stack].into(), written).await)
 }
 
 pub async fn status(context: &Context, name: StackName, query: StatusQuery) -> Result<StackStatus, Failure> {

@@ -24,12 +24,16 @@ pub(crate) fn controller_addresses(state: &State) -> Vec<SocketAddr> {
 
 pub(super) fn tokens(state: &State) -> Option<TokensView> {
     let identity = state.identity.as_ref()?;
+    // Hints name the first one, and after a restore most are lost.
+    let mut controllers = controller_addresses(state);
+    controllers
+        .sort_by_key(|address| !state.nodes.values().any(|node| node.address == *address && state.is_up(node.id)));
     Some(TokensView {
         worker_expires_at: state.access.worker_token_expires_at,
         controller_expires_at: state.access.controller_token_expires_at,
         worker: identity.worker_token.0.clone(),
         controller: identity.controller_token.0.clone(),
-        controllers: controller_addresses(state),
+        controllers,
     })
 }
 

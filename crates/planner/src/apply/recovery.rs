@@ -5,7 +5,7 @@
 
 use stack_model::audit::{AuditEntry, AuditKind};
 use stack_model::node::{PROTOCOL_0_3, PROTOCOL_0_4};
-use stack_model::{Milliseconds, NodeId, Timestamp};
+use stack_model::{Milliseconds, NodeId, Readiness, Timestamp};
 
 use crate::networks;
 use crate::state::{ControllerMember, RETURN, State};
@@ -70,7 +70,9 @@ pub fn recover_without_controllers(state: &mut State, now: Timestamp, survivor: 
             .as_ref()
             .filter(|previous| !previous.pending.is_empty())
             .map_or(backup, |previous| previous.backup);
+        let absent = state.nodes.values().filter(|node| closes_routes && node.readiness == Readiness::Down);
         state.reconciliation = Some(Reconciliation {
+            absent: absent.map(|node| node.id).collect(),
             closed_ports: Default::default(),
             backup,
             resumed: revision,

@@ -21,6 +21,9 @@ pub struct Reconciliation {
     pub resumed: u64,
     /// The nodes that have not reported. They get no assignment and no new task.
     pub pending: OrdSet<NodeId>,
+    /// The nodes that were down at the backup.
+    #[serde(default, skip_serializing_if = "OrdSet::is_empty")]
+    pub absent: OrdSet<NodeId>,
     /// The stacks that users have deployed or removed since the restore. Tasks of these stacks that are reported later
     /// are not marked as newer.
     #[serde(default, skip_serializing_if = "OrdSet::is_empty")]
@@ -37,7 +40,8 @@ pub struct Reconciliation {
 }
 
 impl Reconciliation {
-    pub(crate) fn is_decided(&self, key: &ServiceKey) -> bool {
+    #[must_use]
+    pub fn is_decided(&self, key: &ServiceKey) -> bool {
         self.decided_stacks.contains(&key.stack) || self.decided_services.contains(key)
     }
 }

@@ -502,3 +502,31 @@ fn a_site_does_not_answer_its_own_checks_while_its_login_takes_a_path() {
     assert!(page.contains("404"), "{page}");
     cluster.down();
 }
+
+#[test]
+fn a_leader_without_a_quorum_fails_its_health_url_if_it_reaches_no_task() {
+    let cluster = cluster(3, 3, &[]);
+    let nodes = cluster.json(&["node", "ls"]);
+    let mut nodes = Vec::from_iter(nodes.as_array().unwrap());
+    nodes.sort_by_key(|node| node["leader"] != true);
+    let [leader, holder, third] = [0, 1, 2].map(|index| nodes[index]["name"].as_str().unwrap());
+    let pinned = format!("{{placement: {{constraints: [node.hostname == {holder}]}}}}");
+    deploy_ok(&cluster, &shop("1", &pinned, &["{host: shop.test, port: 8080, tls: none}"], ""));
+    let answers = |expected: &str| {
+        cluster.wait(expected, || {
+            let health = curl(&cluster, leader, &["http://any.test/.well-known/stack-health"]);
+            health.contains(expected).then_some(()).ok_or(health)
+        });
+    };
+    answers("ok");
+    cluster.dev(&["kill", third, "--daemon"]);
+    cluster.dev(&["kill", holder]);
+    // A failed long poll makes the agent try the other controllers, so one 503 proves nothing.
+    let mut failures = 0;
+    cluster.wait("a steady 503", || {
+        let health = curl(&cluster, leader, &["http://any.test/.well-known/stack-health"]);
+        failures = if health.contains("cannot reach its backends") { failures + 1 } else { 0 };
+        (failures >= 10).then_some(()).ok_or(health)
+    });
+    cluster.down();
+}

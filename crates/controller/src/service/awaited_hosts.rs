@@ -1,0 +1,66 @@
+//! Pure. After a restore, a command that builds on the stored definition of a service waits for the hosts that may run a newer one.
+//! It would replace their tasks with the version of the backup.
+
+use stack_api::ErrorCode;
+use stack_impact::restored::awaited_for;
+use stack_model::release::{ReleaseKind, RolloutAction};
+use stack_model::{ServiceKey, ServiceName, StackName};
+use stack_planner::release::ReleaseOptions;
+use stack_planner::{Change, Command, State};
+
+use super::Failure;
+
+pub(super) fn check(state: &State, command: &Command) -> Result<(), Failure> {
+    if state.reconciliation.is_none() {
+        return Ok(());
+    }
+    match command {
+        // The user has named the version, or `history::rollback` has checked its choice.
+        Command::Release { options: ReleaseOptions { kind: ReleaseKind::Deploy, .. }, .. }
+        | Command::Release { options: ReleaseOptions { target: Some(_), .. }, .. } => Ok(()),
+        Command::Release { spec, services, .. } => {
+            check_stack(state, &spec.name, |name| services.as_ref().is_none_or(|names| names.contains(name)))
+        }
+        Command::EditStack { spec, service, .. } => {
+            check_stack(state, &spec.name, |name| service.as_ref() == Some(name))
+        }
+        Command::Rollout { stack, action, .. } if *action != RolloutAction::Pause => {
+            check_stack(state, stack, |_| true)
+        }
+        Command::Scale { replicas } => check_services(state, replicas.keys()),
+        Command::Restart { services, .. } | Command::SetStopped { services, temporary: false, .. } => {
+            check_services(state, services)
+        }
+        Command::UpdateFile { kind, name, .. } => {
+            let users = state.services.iter().filter(|(_, service)| {
+                service.task_spec.files.iter().any(|file| (file.kind, &file.name) == (*kind, name))
+            });
+            check_services(state, users.map(|(key, _)| key))
+        }
+        Command::Commit { plan } => {
+            let stopped = plan.changes.iter().filter_map(|change| {
+                let Change::StopTask { stop } = change else { return None };
+                state.tasks.get(stop)
+            });
+            check_services(state, stopped.map(|task| &task.service))
+        }
+        _ => Ok(()),
+    }
+}
+
+pub(super) fn check_stack(
+    state: &State,
+    stack: &StackName,
+    is_meant: impl Fn(&ServiceName) -> bool,
+) -> Result<(), Failure> {
+    check_services(state, state.services_of(stack).map(|(key, _)| key).filter(|key| is_meant(&key.service)))
+}
+
+fn check_services<'a>(state: &State, keys: impl IntoIterator<Item = &'a ServiceKey>) -> Result<(), Failure> {
+    let Some((key, hosts)) = keys.into_iter().find_map(|key| Some((key, awaited_for(state, key)?))) else {
+        return Ok(());
+    };
+    let message = format!("`{key}` may run in a version that is newer than the restored backup on {hosts}");
+    Err(Failure::new(ErrorCode::Conflict, message)
+        .with_hint("wait for those hosts, or `stack deploy` the files of the version that you want"))
+}
