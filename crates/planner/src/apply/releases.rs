@@ -232,11 +232,6 @@ pub(super) fn control_rollout(
         }
         RolloutAction::Promote => {
             let has_canaries = |service: &Service| service.rollout.has_canaries() && !service.rollout.is_gated();
-            let unready =
-                select(&|key, service| has_canaries(service) && !stable::awaits_promotion(state, key, service));
-            if let Some(key) = unready.first() {
-                return reject(format!("the canaries of {} are not ready", key.service));
-            }
             // No release would judge the rollout, so a later rollback would skip its version.
             let failed = select(&|key, service| has_canaries(service) && is_unproven(&key.service));
             if let Some(key) = failed.first().filter(|_| state.controllers_support(PROTOCOL_0_4)) {
@@ -244,6 +239,11 @@ pub(super) fn control_rollout(
                     "the release of {} has failed; run `stack rollout resume {name} --detach` first",
                     key.service
                 ));
+            }
+            let unready =
+                select(&|key, service| has_canaries(service) && !stable::awaits_promotion(state, key, service));
+            if let Some(key) = unready.first() {
+                return reject(format!("the canaries of {} are not ready", key.service));
             }
             (select(&|_, service| has_canaries(service)), |service| service.rollout.set_canaries(false))
         }

@@ -308,7 +308,11 @@ impl<'a, 'b> Lanes<'a, 'b> {
     }
 
     fn plan_canary(&self, slot: Slot, canaries: &[&'a Task], old: &[&'a Task], needs: &mut Needs<'a>) {
-        if self.has_failed || !self.canary_slots.contains(&slot) {
+        let stack = self.state.stacks.get(&self.key.stack).filter(|stack| stack.release_in_progress().is_none());
+        let is_given_up = stack.is_some()
+            && is_unproven(self.state, self.key) == Some(true)
+            && !canaries.iter().any(|task| task.is_active());
+        if self.has_failed || is_given_up || !self.canary_slots.contains(&slot) {
             return needs.stops.extend(canaries.iter().filter(|task| task.is_active()).map(|task| task.id));
         }
         if old.iter().any(|task| task.is_active() && !rollout::can_overlap(self.state, self.key, self.service, task)) {

@@ -626,6 +626,7 @@ fn the_canaries_of_a_failed_release_are_promoted_only_after_a_resume() {
         cluster.must(Command::SetStopped { services: [key("app/web")].into(), stopped, temporary: false });
         cluster.settle_over_time();
     }
+    assert!(cluster.all_run_image("app/web", "web:1") && cluster.active("app/web").len() == 2);
     assert!(control(&mut cluster, RolloutAction::Promote).unwrap_err().to_string().contains("rollout resume"));
     for action in [RolloutAction::Resume, RolloutAction::Promote] {
         control(&mut cluster, action).unwrap();
