@@ -51,7 +51,8 @@ release_login() {
     cat >gate.yml <<END
 services:
   site: {$box, command: [sh, -c, 'echo private >/index.html; exec busybox httpd -f -h /'],
-    x-stack-ingress: [{host: gate.test, port: 80, tls: none, forward_auth: {service: $1, path: /index.html}}]}
+    x-stack-ingress: [{host: gate.test, port: 80, tls: none, forward_auth: {service: $1, path: /index.html}},
+      {host: open.gate.test, port: 80, tls: none}]}
   $1: {$box, command: [sh, -c, 'sleep 3; exec busybox httpd -f -h /bin'], x-stack-ingress: [{host: gate.test, path: /$1, port: 80, tls: none}]}
 END
     stack deploy -n gate gate.yml --stable 0s
@@ -79,6 +80,7 @@ release_port() { release_slow port 80 "ports: [{target: 80, published: 8003, mod
 release_listener() { release_slow listener "$1" "ports: ['8004:80'], deploy: {update_config: {order: start-first, monitor: 1s}}" "${@:2}"; }
 move_site() {
     local port=$((1000 + RANDOM))
+    echo "s$port.moved.test" >>"$WORK/traffic/moved"
     release_slow old 80 "x-stack-ingress: [{host: '*.moved.test', port: 80, tls: none}]" &&
         watching "s$port.moved.test" 80 release_slow new "$port" "x-stack-ingress: [{host: s$port.moved.test, port: $port, tls: none, hold: 2s}]"
 }
@@ -110,11 +112,23 @@ status_of() {
     curl -s --noproxy '*' -m 4 -o /dev/null -w '%{http_code}' -H "Host: $2" "http://$(sed -n "s/^$1 //p" "$WORK/traffic/hosts")$3"
 }
 has_health() { [ "$(status_of "$1" any /.well-known/stack-health)" = "$2" ]; }
-# A host is healthy exactly if it serves both sites.
+# loses_other_site HOST: its table, which may be stale, has a site of another stack that it cannot reach.
+loses_other_site() {
+    local name
+    for name in {one,private}.roles.test {open.,}gate.test any.moved.test $(cat "$WORK/traffic/moved" 2>/dev/null); do
+        [[ $(status_of "$1" "$name" /) != @(000|50[234]) ]] || return 0
+    done
+    false
+}
+# A healthy host serves both sites, and an unhealthy one fails for some site.
 health_is_true() {
     local host statuses
     for host in $(cut -d ' ' -f 1 "$WORK/traffic/hosts"); do
         statuses=$(status_of "$host" one.test /)$(status_of "$host" two.test /)
-        if has_health "$host" 200; then [ "$statuses" = 200200 ]; else [ "$statuses" != 200200 ]; fi || ! echo "$host: $statuses" || return
+        if has_health "$host" 200; then
+            [ "$statuses" = 200200 ]
+        else
+            [ "$statuses" != 200200 ] || loses_other_site "$host"
+        fi || ! echo "$host: $statuses" || return
     done
 }
