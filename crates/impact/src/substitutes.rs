@@ -99,6 +99,7 @@ pub fn fill(state: &State, document: &mut IngressDocument, now: Timestamp, inspe
         }
     }
     withhold(document, names_of_plain_wildcards(state, document));
+    crate::early_redirects::postpone(state, document);
 }
 
 /// The new names without a certificate whose visitors came in plain HTTP, and would be redirected to a failing handshake.

@@ -243,16 +243,6 @@ fn replaced_dependency<'a>(
     key: &ServiceKey,
     new: &IngressRoute,
 ) -> Option<OwnedRoute<'a>> {
-    let login = |user: &IngressRoute| {
-        let auth = user.options.forward_auth.as_ref().filter(|auth| auth.key(&key.stack).as_ref() == Some(key))?;
-        let (.., was) = before.same_address(key, user).next()?;
-        let (owner, index) = before.authenticator(&key.stack, was)?;
-        let (routed, own) = (before.services.get(owner)?, &state.services.get(key)?.spec.ingress);
-        let is_rename = state.services.get(owner)?.removing
-            && was.options.forward_auth.as_ref()?.path == auth.path
-            && own.iter().find(|route| route.can_authenticate(auth)) == Some(new);
-        is_rename.then_some((owner, routed, routed.routes.get(index)?))
-    };
     let services = state.services_of(&key.stack).filter(|(_, service)| !service.removing && new.port.is_some());
     let users: Vec<_> = services.flat_map(|(_, service)| &service.spec.ingress).collect();
     let former = before.of_stack(&key.stack).flat_map(|(_, routed)| &routed.routes);
@@ -260,8 +250,29 @@ fn replaced_dependency<'a>(
     // Of sites that are merged, none may get the visitors of another.
     let redirected =
         sites.next().filter(|(owner, _, old)| sites.all(|other| (other.0, other.2.port) == (owner, old.port)));
-    let mut found = redirected.into_iter().chain(users.iter().copied().filter_map(login));
-    found.find(|(owner, _, old)| *owner != key && old.port.is_some() && kind(old) == kind(new))
+    let redirected = redirected.filter(|(owner, _, old)| *owner != key && old.port.is_some() && kind(old) == kind(new));
+    redirected.or_else(|| renamed_login(before, state, key, new))
+}
+
+/// The route of the removed service that has answered the checks which now go to `new`.
+fn renamed_login<'a>(
+    before: &'a Ingress,
+    state: &State,
+    key: &ServiceKey,
+    new: &IngressRoute,
+) -> Option<OwnedRoute<'a>> {
+    let services = state.services_of(&key.stack).filter(|(_, service)| !service.removing && new.port.is_some());
+    services.flat_map(|(_, service)| &service.spec.ingress).find_map(|user| {
+        let auth = user.options.forward_auth.as_ref().filter(|auth| auth.key(&key.stack).as_ref() == Some(key))?;
+        let (.., was) = before.same_address(key, user).next()?;
+        let (owner, index) = before.authenticator(&key.stack, was)?;
+        let (routed, own) = (before.services.get(owner)?, &state.services.get(key)?.spec.ingress);
+        let is_rename = state.services.get(owner)?.removing
+            && was.options.forward_auth.as_ref()?.path == auth.path
+            && own.iter().find(|route| route.can_authenticate(auth)) == Some(new);
+        let old = routed.routes.get(index).filter(|old| is_rename && old.port.is_some() && kind(old) == kind(new))?;
+        (owner != key).then_some((owner, routed, old))
+    })
 }
 
 /// Whether a service with `failure_action: rollback` gets an address while another one gives up a route. Its rollback alone could
@@ -311,6 +322,8 @@ fn origin(
                     .or_else(|| Some(found).filter(|(.., old)| (&old.host, &old.path) == (&route.host, &route.path))),
             }
         }
+        // All visitors of the protected site need a login, and few the path that it takes from that site.
+        Some(found) if !found.2.has_same_address(route) => renamed_login(before, state, key, route).or(Some(found)),
         Some(found) => Some(found),
         None => replaced_dependency(before, state, key, route),
     };

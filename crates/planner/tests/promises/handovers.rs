@@ -315,3 +315,28 @@ fn checks_never_follow_a_path_that_a_login_takes_from_its_site() {
         }
     }
 }
+
+#[test]
+fn a_login_that_is_renamed_with_its_path_answers_until_its_successor_can() {
+    let file = |name: &str| {
+        let mut root = IngressRoute::new("a.test", 80);
+        root.options.forward_auth = Some(ForwardAuth { service: name.to_owned(), ..ForwardAuth::default() });
+        let route = IngressRoute { path: format!("/{name}"), ..IngressRoute::new("a.test", 81) };
+        let login = service("login").start_first().with(|spec| spec.ingress = vec![route]);
+        stack("app", [("web", service("web").with(|spec| spec.ingress = vec![root])), (name, login)])
+    };
+    let login = |cluster: &Cluster| {
+        let document = document(&cluster.state);
+        let login = &document.routes[document.serving("a.test", "/").unwrap().authenticator.unwrap()];
+        (login.service.to_string(), login.route.port, login.excluded.len())
+    };
+    let mut cluster = deployed(1, file("login"));
+    cluster.deploy(file("sso"));
+    cluster.decide();
+    assert_eq!(login(&cluster), ("app/login".to_owned(), Some(81), 0));
+    let mut failed = cluster.clone();
+    end_newest(&mut failed, "app/sso", Phase::Failed);
+    assert_eq!(login(&failed), ("app/login".to_owned(), Some(81), 0));
+    cluster.settle_over_time();
+    assert_eq!(login(&cluster), ("app/sso".to_owned(), Some(81), 0));
+}

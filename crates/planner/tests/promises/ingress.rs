@@ -332,3 +332,54 @@ fn a_restore_closes_a_name_that_would_lose_tls_or_its_public_certificate() {
         assert_eq!(restored.restored.unwrap().closed.into_values().flatten().count(), count);
     }
 }
+
+#[test]
+fn a_name_redirects_only_once_its_target_has_a_certificate() {
+    let redirect = |host| IngressRoute {
+        port: None,
+        redirect: Some("https://new.test".to_owned()),
+        ..IngressRoute::new(host, 80)
+    };
+    let mut root = IngressRoute::new("new.test", 80);
+    root.options.response_headers.insert("strict-transport-security".to_owned(), "max-age=9".to_owned());
+    let admin = IngressRoute {
+        path: "/admin".to_owned(),
+        allow: vec!["192.0.2.0/24".parse().unwrap()],
+        ..IngressRoute::new("new.test", 81)
+    };
+    let mut cluster = deployed(1, with_routes(&[IngressRoute::new("old.test", 80)]));
+    issue(&mut cluster, "old.test");
+    cluster.deploy(with_routes(&[redirect("old.test"), redirect("unused.test"), root, admin]));
+    cluster.settle_over_time();
+    let served = |cluster: &Cluster| {
+        let mut document = document(&cluster.state);
+        substitutes::fill(&cluster.state, &mut document, cluster.state.time, |_| None);
+        [("old.test", "/"), ("old.test", "/admin/x"), ("unused.test", "/")].map(|(host, path)| {
+            let route = &document.serving(host, path).unwrap().route;
+            assert!(route.options.response_headers.is_empty());
+            (route.port, route.allow.len())
+        })
+    };
+    assert_eq!(served(&cluster), [(Some(80), 0), (Some(81), 1), (None, 0)]);
+    issue(&mut cluster, "new.test");
+    assert_eq!(served(&cluster), [(None, 0); 3]);
+}
+
+#[test]
+fn a_host_that_was_down_at_the_backup_opens_no_restored_route() {
+    let mut cluster = deployed(2, with_routes(&[IngressRoute::new("a.test", 80)]));
+    cluster.set_readiness(2, Readiness::Down);
+    cluster.settle_over_time();
+    let previous = document(&cluster.state);
+    stack_planner::apply::recovery::recover_without_controllers(
+        &mut cluster.state,
+        Timestamp(1 << 41),
+        Some((node(1), 9)),
+    );
+    let opens = |number| {
+        let mut restored = document_for(&cluster.state, node(number));
+        restored.keep_protection(&previous);
+        restored.restored.unwrap().is_compared
+    };
+    assert_eq!([1, 2].map(opens), [true, false]);
+}
