@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use stack_model::ingress::{AwaitedPort, IngressRoute};
+use stack_model::ingress::{AwaitedPort, BackendProtocol, IngressRoute, RouteProtocol};
 use stack_model::node::PROTOCOL_0_4;
 use stack_model::report::Port;
 use stack_model::spec::Protocol;
@@ -41,8 +41,9 @@ pub(crate) fn awaited_ports(
         (is_served || giver.is_some_and(|giver| state.tasks_of(giver).any(|task| serves(&task))))
             && !state.alerts.refusing_upstreams.contains_key(&route.upstream(key))
     });
-    // That probe is a request, so an update with the same routes does without it.
-    let protocol = |route: &IngressRoute| route.backend_protocol(&routed.secrets).filter(|_| routed.is_in_transition());
+    // That probe is a request, so plain HTTP with the same routes does without it. A new version may bring another certificate.
+    let is_probed = |spoken: &BackendProtocol| routed.is_in_transition() || spoken.protocol != RouteProtocol::Http;
+    let protocol = |route: &IngressRoute| route.backend_protocol(&routed.secrets).filter(is_probed);
     let ports: BTreeSet<_> = routes.map(|route| route.port).collect();
     // A retained route has another host name, and `awaits_former_port` knows only the declared ones.
     let declared = service.spec.ingress.iter().filter(|route| ports.contains(&route.port));

@@ -106,6 +106,23 @@ fn a_service_that_gets_a_site_through_a_wider_route_awaits_its_port() {
 }
 
 #[test]
+fn an_unchanged_route_awaits_every_protocol_but_plain_http() {
+    for protocol in [RouteProtocol::Http, RouteProtocol::Https, RouteProtocol::H2c] {
+        let version = |tag| {
+            let mut spec = site("web", &service("web").start_first(), tag, 80);
+            spec.services.values_mut().for_each(|service| service.ingress[0].options.protocol = protocol);
+            spec
+        };
+        let mut cluster = deployed(1, version("1"));
+        cluster.deploy(version("2"));
+        cluster.decide();
+        let new = cluster.active("app/web").into_iter().max_by_key(|task| task.revision).unwrap();
+        let awaited = new.awaited_ports.first().unwrap().protocol.as_ref().map(|spoken| spoken.protocol);
+        assert_eq!(awaited, Some(protocol).filter(|protocol| *protocol != RouteProtocol::Http));
+    }
+}
+
+#[test]
 fn a_changed_protocol_is_awaited_until_it_is_corrected() {
     let web = service("web").start_first();
     for name in ["web", "renamed"] {
