@@ -80,9 +80,8 @@ fn down(state: &State, node: &Node) -> Finding {
     let name = &node.name;
     let hint = format!("check the host, its network and `stackd`; `stack node rm {name}` removes it for good");
     let finding = |summary| Finding::new(host_key(name), AlertKind::HostDown, name, summary, hint);
-    let rules = later_rules(state).filter(|_| state.is_pending(node.id));
     if state.is_pending(node.id) && node.readiness == Readiness::Ready {
-        return finding(format!("{name} has not reported since the restore")).since(state.restored_at).details(rules);
+        return finding(format!("{name} has not reported since the restore")).since(state.restored_at);
     }
     let lost = state.tasks_on(node.id).filter(|task| task.status.phase == Phase::Lost);
     let replaced = match lost.filter(|task| task.ended_at >= Some(node.readiness_since)).count() {
@@ -104,17 +103,7 @@ fn down(state: &State, node: &Node) -> Finding {
         (!global.is_empty()).then(|| format!("it has its own data of global services in {}", global.join(", ")));
     let only: Vec<&str> = host_volumes::only_on(state, node.id).collect();
     let only = (!only.is_empty()).then(|| format!("it has data of {}", only.join(", ")));
-    let down = down.details([silent]).details(replaced).details(unverified).details(inherited);
-    down.details(global).details(only).details(rules)
-}
-
-/// The hosts that have opened the restored routes may have missed a change themselves.
-fn later_rules(state: &State) -> Option<String> {
-    let restored = state.ingress.restored.as_ref().filter(|restored| restored.is_compared)?;
-    (!restored.closed.is_empty()).then(|| {
-        "it may know stricter access rules than the restored routes have: deploy the current files of their stacks"
-            .to_owned()
-    })
+    down.details([silent]).details(replaced).details(unverified).details(inherited).details(global).details(only)
 }
 
 fn missing_controller(state: &State, node: &Node, risk: Option<&String>) -> Finding {

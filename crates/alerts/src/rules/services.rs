@@ -61,7 +61,20 @@ pub(super) fn find(state: &State, now: Timestamp) -> Vec<Finding> {
         }
         Some(subject.with_causes(finding))
     });
-    findings.chain(state.lost_stacks().map(|stack| lost_stack(state, stack))).collect()
+    findings.chain(state.lost_stacks().map(|stack| lost_stack(state, stack))).chain(restored_routes(state)).collect()
+}
+
+/// The hosts that have opened these routes may have missed a later access rule, or have forgotten it when they left the cluster.
+fn restored_routes(state: &State) -> impl Iterator<Item = Finding> {
+    let opened = state.ingress.restored.iter().filter(|restored| restored.is_compared);
+    let stacks = opened.flat_map(|restored| &restored.closed).filter(|(_, closed)| closed.is_empty());
+    stacks.filter(|(stack, _)| state.unverified.stacks.contains(*stack)).map(|(stack, _)| {
+        let summary =
+            format!("the routes of {stack} are those of the restored backup, and may lack later access rules");
+        let hint = format!("deploy the current stack file of `{stack}`");
+        Finding::new(format!("routes:{stack}"), AlertKind::MissingReplicas, stack.as_str(), summary, hint)
+            .of_stack(Some(stack))
+    })
 }
 
 fn lost_stack(state: &State, stack: &StackName) -> Finding {

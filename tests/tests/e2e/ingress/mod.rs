@@ -530,3 +530,24 @@ fn a_leader_without_a_quorum_fails_its_health_url_if_it_reaches_no_task() {
     });
     cluster.down();
 }
+
+#[test]
+fn restored_routes_that_no_host_can_confirm_are_reported_until_a_deploy() {
+    let (cluster, file) = (cluster(1, 1, &[]), shop("1", "{}", &["{host: shop.test, port: 8080, tls: none}"], ""));
+    let backup = cluster.scratch().join("cluster.age").display().to_string();
+    let passphrase = cluster.file("passphrase", "a long passphrase");
+    deploy_ok(&cluster, &file);
+    cluster.stack_ok(&["cluster", "backup", &backup, "--passphrase-file", &passphrase]);
+    crate::commands::on_ok(&cluster, "node1", &["cluster", "leave", "--force"]);
+    crate::commands::on_ok(&cluster, "node1", &["cluster", "restore", &backup, "--passphrase-file", &passphrase]);
+    let reports = |is_expected: bool| {
+        cluster.wait("the status", || {
+            let status = text(&cluster.stack(&["status"]));
+            (status.contains("may lack later access rules") == is_expected).then_some(()).ok_or(status)
+        });
+    };
+    reports(true);
+    deploy_ok(&cluster, &file);
+    reports(false);
+    cluster.down();
+}
