@@ -25,7 +25,9 @@ export const scale = (key: string, replicas: number): Action => ({
   input: { label: "Replicas", initial: replicas, min: 0 },
   command: (count) => command("scale", `${key}=${count}`),
   run: (count) =>
-    send("post", "/v1/scale", { body: { replicas: { [key]: count } } }).then(withWarnings(`${key} is scaling to ${count}`)),
+    send("post", "/v1/scale", { body: { replicas: { [key]: count } } }).then(
+      withWarnings(`${key} is scaling to ${count}`),
+    ),
 });
 
 export const stop = (key: string): Action => ({
