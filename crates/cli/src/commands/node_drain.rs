@@ -48,8 +48,8 @@ pub async fn replicas_on(client: &Client, node: &str) -> Result<BTreeSet<(Servic
 
 /// Warnings about the migrations and other jobs that a drain of the node interrupts. Scheduled ones are meant to be repeated.
 pub async fn running_jobs(client: &Client, node: &str) -> Result<Vec<String>, Failure> {
-    let (tasks, services) = (tasks_on(client, node).await?, client.invoke(routes::SERVICES, &[], QUICK).await);
-    let services: Vec<ServiceView> = lookup::for_warnings(services).unwrap_or_default();
+    let tasks = tasks_on(client, node).await?;
+    let services: Vec<ServiceView> = lookup::list(client, routes::SERVICES).await?;
     let runs = |job: &&ServiceView| tasks.iter().any(|task| task.service == job.key && task.pid.is_some());
     let jobs = services.iter().filter(|service| service.job.is_some() && service.schedule.is_none()).filter(runs);
     let warning = |ServiceView { key, .. }: &ServiceView| {
