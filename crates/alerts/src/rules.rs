@@ -81,6 +81,12 @@ impl Finding {
         self
     }
 
+    /// Whether replicas are only starting while others serve. That is no problem until it has an alert.
+    #[must_use]
+    pub fn is_harmless_start(&self) -> bool {
+        self.starting.is_some() && self.problem.severity < Severity::Critical
+    }
+
     /// Its own key, and those of its consequences.
     pub fn keys(&self) -> impl Iterator<Item = &String> {
         std::iter::once(&self.problem.key).chain(self.problem.consequences.iter().map(|consequence| &consequence.key))

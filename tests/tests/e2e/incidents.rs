@@ -382,3 +382,16 @@ fn another_stack_cannot_take_the_port_of_a_version_that_serves_after_a_failure()
     cluster.stack_ok(&["rollback", "shop"]);
     cluster.down();
 }
+
+#[test]
+fn a_service_is_down_while_its_only_replica_starts() {
+    let cluster = cluster(1, 1, &[]);
+    let check =
+        "healthcheck: {test: [CMD, test, -e, /ready], interval: 100ms, start_period: 1h, start_interval: 100ms}";
+    cluster.stack_ok(&["deploy", "--detach", &file(&cluster, check)]);
+    wait_for_status(&cluster, "has not passed its health check yet");
+    assert_eq!(cluster.stack(&["status", "--exit-code"]).status.code(), Some(4));
+    cluster.stack_ok(&["exec", "shop/web", "touch", "/ready"]);
+    wait_for_status(&cluster, "no problems");
+    cluster.down();
+}

@@ -62,8 +62,8 @@ fn status_view(context: &Context, state: &State) -> StatusView {
     let (alerts, time) = (&state.alerts, context.store.time());
     let problems = rules::find(state, time).into_iter().filter_map(|finding| {
         let alerted_at = alerts.open.get(&finding.problem.key).map(|open| open.alert.opened_at);
-        let problem =
-            visible(context, finding.problem).filter(|_| finding.starting.is_none() || alerted_at.is_some())?;
+        (!finding.is_harmless_start() || alerted_at.is_some()).then_some(())?;
+        let problem = visible(context, finding.problem)?;
         Some(ProblemView { silenced_until: alerts.silenced_until(&problem, time), problem, alerted_at })
     });
     let mut problems: Vec<ProblemView> = problems.collect();
