@@ -10,6 +10,7 @@ use stack_model::node::PROTOCOL_0_3;
 use stack_model::release::ReleaseKind;
 use stack_model::{Contents, RegistryCredential, ServiceKey, ServiceName, ServiceSpec, StackName, StackSpec, TaskId};
 use stack_planner::release::ReleaseOptions;
+use stack_planner::release::history::is_scaling;
 use stack_planner::rollout::verdict;
 use stack_planner::{Applied, Change, Command, Plan, Rejected, State};
 
@@ -92,9 +93,12 @@ impl ServiceUpdate<'_> {
         let is_job = |spec: &StackSpec| {
             self.service.and_then(|name| spec.services.get(name)).is_some_and(|one| one.mode.is_job())
         };
-        let is_rerun = is_job(spec) && state.stacks.get(self.stack).is_some_and(|stack| is_job(&stack.spec));
+        let present = state.stacks.get(self.stack).map(|stack| &*stack.spec);
+        let is_rerun = is_job(spec) && present.is_some_and(is_job);
+        // The undo of a scaling restores no release, so the next rollback is no repetition.
+        let is_rollback = self.is_rollback && !present.is_some_and(|present| is_scaling(present, spec));
         ReleaseOptions {
-            kind: if self.is_rollback { ReleaseKind::Rollback } else { ReleaseKind::Edit },
+            kind: if is_rollback { ReleaseKind::Rollback } else { ReleaseKind::Edit },
             force: force || (is_rerun && state.controllers_support(PROTOCOL_0_3)),
             resume: true,
             batch: !self.is_rollback,
@@ -146,7 +150,9 @@ pub async fn update_service<E>(
         let is_conflict = outcome.as_ref().is_err_and(|failure| failure.0.code == ErrorCode::Conflict);
         let revision = |state: &State| preview::revision(state, update.stack);
         if !is_conflict || update.deadline.has_passed() || revision(&*context.read().await?) == revision(&state) {
-            return outcome.map(|_| Ok(warnings));
+            outcome?;
+            warnings.extend(releases::interrupted_jobs(context, &state, update.stack).await);
+            return Ok(Ok(warnings));
         }
     }
 }

@@ -35,15 +35,7 @@ pub(super) struct Deploy {
 impl Deploy {
     /// Whether it is an edit that changes only replica counts.
     pub(super) fn only_scales(&self, present: &StackSpec) -> bool {
-        if self.options.kind != ReleaseKind::Edit || self.options.force || self.spec == *present {
-            return false;
-        }
-        let mut scaled = present.clone();
-        for (name, service) in &mut scaled.services {
-            let slots = self.spec.services.get(name).and_then(|new| new.mode.slots());
-            service.mode = slots.and_then(|slots| service.mode.with_slots(slots)).unwrap_or(service.mode);
-        }
-        scaled == self.spec
+        self.options.kind == ReleaseKind::Edit && !self.options.force && history::is_scaling(present, &self.spec)
     }
 }
 

@@ -182,6 +182,21 @@ impl Stack {
     }
 }
 
+pub(super) fn with_counts_of(spec: &StackSpec, other: &StackSpec) -> StackSpec {
+    let mut spec = spec.clone();
+    for (name, service) in &mut spec.services {
+        let count = other.services.get(name).and_then(|other| other.mode.slots());
+        service.mode = count.and_then(|count| service.mode.with_slots(count)).unwrap_or(service.mode);
+    }
+    spec
+}
+
+/// Whether two versions of a stack differ, and only in replica counts.
+#[must_use]
+pub fn is_scaling(before: &StackSpec, after: &StackSpec) -> bool {
+    before != after && with_counts_of(before, after) == *after
+}
+
 /// Whether a service and the files that it reads are identical in two versions of a stack.
 pub(crate) fn is_same_service(one: &StackSpec, other: &StackSpec, name: &ServiceName) -> bool {
     let files = |spec: &StackSpec| {

@@ -12,10 +12,10 @@ use stack_model::node::PROTOCOL_0_4;
 use stack_model::release::{ReleaseOutcome, RolloutAction};
 use stack_model::{FileKind, ServiceName, ServiceSpec, StackName, StackSpec};
 
-use self::candidates::{History, Released, with_counts_of};
+use self::candidates::{History, Released};
 use crate::command::Command;
 use crate::release::Release;
-use crate::release::history::{Version, definition};
+use crate::release::history::{Version, definition, with_counts_of};
 use crate::release::overlay::Overlay;
 use crate::state::{Stack, State};
 

@@ -199,3 +199,29 @@ fn hosts_change_their_roles_and_keep_their_tasks() {
     assert_eq!(watchers(), before);
     cluster.down();
 }
+
+#[test]
+fn the_rollback_of_a_scaling_is_no_release_and_an_update_names_the_migration_that_it_stops() {
+    let cluster = cluster(1, 1, &[]);
+    let docker = Docker::on(&cluster, "node1");
+    let file = |keys: &str| {
+        let idle = "image: 'busybox:test', command: [sleep, '9999'], stop_grace_period: 0s";
+        cluster.file("app.yml", &format!("name: shop\nservices: {{web: {{{idle}, {keys}}}}}"))
+    };
+    for version in ["1", "2"] {
+        cluster.stack_ok(&["deploy", &file(&format!("environment: [VERSION={version}]"))]);
+    }
+    cluster.stack_ok(&["scale", "shop/web=2"]);
+    docker.ok("service rollback -d shop_web");
+    cluster.stack_ok(&["rollback", "shop"]);
+    let spec = "service inspect -f {{.Spec.Mode.Replicated.Replicas}}{{.Spec.TaskTemplate.ContainerSpec.Env}} shop_web";
+    assert_eq!(docker.ok(spec), "1[VERSION=1]");
+
+    cluster.stack_ok(&["deploy", "--detach", &file("pre_start: [{command: [sleep, '9999']}]")]);
+    cluster.wait_ready("shop/web-pre-start-1", 1);
+    let service = get(&docker.socket, "/services/shop_web-pre-start-1");
+    let path = format!("/services/shop_web-pre-start-1/update?version={}", service["Version"]["Index"]);
+    let (_, response) = ask(&docker.socket, "POST", &path, Some(&service["Spec"].to_string()));
+    assert!(response["Warnings"].to_string().contains("is still running and is being stopped"), "{response}");
+    cluster.down();
+}

@@ -7,7 +7,7 @@ use stack_model::{ServiceName, StackSpec};
 
 use super::Scope;
 use crate::release::Release;
-use crate::release::history::{Version, is_same_service};
+use crate::release::history::{Version, is_same_service, with_counts_of};
 use crate::state::Stack;
 
 /// A version that is more than a change of replica counts. One without a record is assumed to work.
@@ -227,13 +227,4 @@ impl<'a> History<'a> {
             }
         }
     }
-}
-
-pub(super) fn with_counts_of(spec: &StackSpec, other: &StackSpec) -> StackSpec {
-    let mut spec = spec.clone();
-    for (name, service) in &mut spec.services {
-        let count = other.services.get(name).and_then(|other| other.mode.slots());
-        service.mode = count.and_then(|count| service.mode.with_slots(count)).unwrap_or(service.mode);
-    }
-    spec
 }
