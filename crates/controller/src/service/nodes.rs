@@ -196,13 +196,18 @@ pub(super) fn keep_quorum(context: &Context, state: &stack_planner::State, node:
         {
             ready.remove(&silent.raft_id);
         }
-        if !survives_removal(&context.store.membership(), controller.raft_id, &ready) {
+        let membership = context.store.membership();
+        if !survives_removal(&membership, controller.raft_id, &ready) {
             let message = format!(
                 "without `{}` the controllers would lose quorum, and the cluster could not accept changes",
                 node.name
             );
-            return Err(Failure::new(ErrorCode::Conflict, message)
-                .with_hint("first bring the other controllers up, or add another one"));
+            let hint = if membership.voters.len() == 1 {
+                "it has the only vote, which moves only among three controllers: `stack node promote` adds one"
+            } else {
+                "first bring the other controllers up, or add another one"
+            };
+            return Err(Failure::new(ErrorCode::Conflict, message).with_hint(hint));
         }
     }
     Ok(())
