@@ -44,7 +44,48 @@ pub(super) fn check(state: &State, command: &Command) -> Result<(), Failure> {
             });
             check_services(state, stopped.map(|task| &task.service))
         }
-        _ => Ok(()),
+        Command::Initialize { .. }
+        | Command::RotateToken { .. }
+        | Command::PutStack { .. }
+        | Command::Rollout { .. }
+        | Command::SetLock { .. }
+        | Command::Rebalance { .. }
+        | Command::RunJob { .. }
+        | Command::AdmitOneOff { .. }
+        | Command::SetRole { .. }
+        | Command::LabelFile { .. }
+        | Command::RemoveStack { .. }
+        | Command::Reconcile { .. }
+        | Command::SetStopped { .. }
+        | Command::AddNode { .. }
+        | Command::DescribeNode { .. }
+        | Command::UpdateNode { .. }
+        | Command::SetReadiness { .. }
+        | Command::RemoveNode { .. }
+        | Command::Report { .. }
+        | Command::AcknowledgeNetworks { .. }
+        | Command::NoteClusterBackup { .. }
+        | Command::DeclareStandalone { .. }
+        | Command::PutNetwork { .. }
+        | Command::RemoveNetwork { .. }
+        | Command::ForgetVolume { .. }
+        | Command::ChangeVolume { .. }
+        | Command::PutManifest { .. }
+        | Command::RemoveManifest { .. }
+        | Command::PruneImages { .. }
+        | Command::PlaceCopies { .. }
+        | Command::LendImages { .. }
+        | Command::ReportCopies { .. }
+        | Command::SetRegistryToken { .. }
+        | Command::SetTrust { .. }
+        | Command::ChangeAccess { .. }
+        | Command::Audit { .. }
+        | Command::ChangeAlerts { .. }
+        | Command::ChangeIngress { .. }
+        | Command::ChangeCertificate { .. }
+        | Command::CreateFile { .. }
+        | Command::RemoveFile { .. }
+        | Command::SetRegistryCredential { .. } => Ok(()),
     }
 }
 
