@@ -237,6 +237,10 @@ codes! {
     NoBackups = "E0911", Warning, "A schedule (`x-stack-backup`) backs up only a volume that is on a host's disk and is mounted by a \
          replicated service of the same stack. This volume does not qualify, or its day does not exist, so no backup is written. A volume \
          that no service mounts gets no standby copy either.";
+    /// An open route to a path that another route protects.
+    BypassedRule = "E0912", Warning, "`allow`, `basic_auth` and `forward_auth` protect the URL of their route, not the path in the container. \
+         Another route to the same port reaches that path without the rule, through `strip_path` or under another host name.\n\nAdd \
+         a route with the rule for the URL in the message, or serve the protected pages on a port of their own.";
 }
 
 impl Code {

@@ -1,5 +1,6 @@
 //! Pure. `x-stack-ingress`.
 
+mod bypasses;
 mod options;
 
 use std::net::IpAddr;
@@ -100,5 +101,13 @@ pub(super) fn check(spec: &StackSpec, top: &Fields<'_>, journal: &mut Journal) {
         let place = route.node(invalid.key).unwrap_or(node).place;
         let text = format!("`{}` {}", shortened(&invalid.value), invalid.rule.problem);
         journal.push(Problem::new(Code::BadValue, place, &route.path.key(invalid.key), text).hint(invalid.rule.hint));
+    }
+    for bypass in bypasses::find(spec) {
+        let service = services.fields(bypass.service.as_str());
+        let Some(node) = service.items(KEY).get(bypass.index) else { continue };
+        let bypasses::Bypass { address, protected, rule, .. } = &bypass;
+        let text = format!("{address} reaches the path that {} protects, without its `{rule}`", protected.url());
+        let problem = Problem::new(Code::BypassedRule, node.place, &service.path.key(KEY).index(bypass.index), text);
+        journal.push(problem.hint(format!("add a route with `{rule}` for {address}, or use another port")));
     }
 }

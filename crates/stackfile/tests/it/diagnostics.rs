@@ -411,6 +411,16 @@ secrets: {s: {external: true}, t: {environment: S}}
         "notes",
         "version: '3.8'\nservices: {a: {image: 'a:latest', container_name: x, depends_on: {b: {condition: service_healthy}}, attach: false, develop: {watch: [{path: ., action: rebuild}]}}, b: {image: b}}\nnetworks: {n: {attachable: true}}\n",
     ),
+    (
+        "bypassed_access_rule",
+        "services:\n  web:\n    image: nginx:1\n    x-stack-ingress:\n      - {host: a.example.com, port: 80}\n      \
+         - {host: a.example.com, path: /admin, port: 80, allow: [192.0.2.0/24]}\n      \
+         - {host: a.example.com, path: /api, port: 80, strip_path: true}\n      - {host: www.example.com, port: 80}\n      \
+         - {host: a.example.com, path: /v2, port: 80, strip_path: true}\n      \
+         - {host: a.example.com, path: /v2/admin, port: 81, allow: [192.0.2.0/24]}\n      \
+         - {host: a.example.com, path: /other, port: 82, strip_path: true}\n      \
+         - {host: staff.example.com, port: 82, allow: [192.0.2.0/24]}\n",
+    ),
 ];
 
 /// One byte more than a secret may hold.
