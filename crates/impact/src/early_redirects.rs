@@ -3,22 +3,66 @@
 
 use std::collections::BTreeSet;
 
-use stack_model::ingress::{IngressDocument, IngressRoute, ServedRoute, Tls, wildcard_of};
+use stack_model::ingress::{IngressDocument, IngressRoute, ServedRoute, Tls, serving_route, wildcard_of};
+use stack_model::{StackName, Timestamp};
 use stack_planner::State;
 use stack_planner::ingress::certificates::Issuer;
 use stack_planner::ingress::protection::{has_login, is_protected};
 use stack_planner::ingress::redirects::redirect_target;
 use stack_planner::ingress::substitutes::FormerTls;
 
+use crate::substitutes::{Inspect, fill_certificates};
+
 const HSTS: &str = "strict-transport-security";
 
-pub(crate) fn postpone(state: &State, document: &mut IngressDocument) {
+/// The names whose TLS handshake fails until they have a certificate.
+fn bare_names<'a>(state: &State, document: &'a IngressDocument) -> BTreeSet<&'a str> {
     let is_bare = |route: &&IngressRoute| {
         (Issuer::of(&route.tls).is_some() || state.ingress.former_tls.get(&route.host) == Some(&FormerTls::Plain))
             && !document.certificates.contains_key(&route.host)
     };
-    let bare: BTreeSet<_> =
-        document.routes.iter().map(|served| &served.route).filter(is_bare).map(|route| route.host.as_str()).collect();
+    document.routes.iter().map(|served| &served.route).filter(is_bare).map(|route| route.host.as_str()).collect()
+}
+
+/// The host names of the HTTPS URLs that a route redirects to.
+pub fn secure_targets(route: &IngressRoute) -> impl Iterator<Item = &str> {
+    let urls = route.redirect.iter().chain(route.options.redirects.iter().map(|rule| &rule.to));
+    urls.filter_map(|url| url.strip_prefix("https://")?.split(['/', ':', '$', '?']).next())
+}
+
+/// A working route of a stack that `after` would redirect at once to a name that waits for ACME, and that name.
+#[must_use]
+pub fn premature<'a>(
+    (before, after): (&State, &'a State),
+    stack: &StackName,
+    now: Timestamp,
+    inspect: Inspect,
+) -> Option<(&'a IngressRoute, &'a str)> {
+    let [old, new] = [before, after].map(|state| {
+        let mut document = crate::ingress::document(state);
+        fill_certificates(state, &mut document, now, inspect);
+        document
+    });
+    let [was_bare, bare] = [(before, &old), (after, &new)].map(|(state, document)| bare_names(state, document));
+    let is_awaited = |name: &&str| {
+        let target = serving_route(after.ingress.routes().map(|(.., route)| route), name, "/");
+        target.is_some_and(|target| target.tls.is_acme() && bare.contains(target.host.as_str()))
+    };
+    after.ingress.routes().filter(|(key, ..)| key.stack == *stack).find_map(|(key, _, route)| {
+        let was = &old.serving(&route.host, &route.path)?.route;
+        let works = was.port.is_some() && (was.tls == Tls::None || !was_bare.contains(was.host.as_str()));
+        let is_new = |name: &&str| *name != route.host && secure_targets(was).all(|old| old != *name);
+        let name = secure_targets(route).filter(is_new).find(is_awaited).filter(|_| works)?;
+        // During a handover, the document still has the route of the old tasks.
+        let served = new.serving(&route.host, &route.path)?;
+        let declared = ServedRoute { service: key.clone(), route: route.clone(), ..served.clone() };
+        let waits = may_wait(after, &declared, &bare) && replacements(&new, &declared, &bare).is_some();
+        (!waits).then_some((route, name))
+    })
+}
+
+pub(crate) fn postpone(state: &State, document: &mut IngressDocument) {
+    let bare = bare_names(state, document);
     let found = document.routes.iter().enumerate().filter(|(_, served)| may_wait(state, served, &bare));
     let found: Vec<_> = found.filter_map(|(index, one)| Some((index, replacements(document, one, &bare)?))).collect();
     for (index, (root, below)) in found {
@@ -71,7 +115,10 @@ fn replacements(
         copy
     };
     let is_redirected = |one: &&ServedRoute| {
-        one.route.path != *path && document.serving_as(host, &one.route.path, false) == Some(redirect)
+        one.route.path != *path
+            && document
+                .serving_as(host, &one.route.path, false)
+                .is_some_and(|found| found.route.has_same_address(&redirect.route))
     };
     let below = site.into_iter().filter(is_redirected).map(|one| renamed(one, &one.route.path));
     Some((renamed(root, path), below.collect()))

@@ -6,7 +6,7 @@ pub mod copy_conflicts;
 pub mod data_warnings;
 pub mod dns_names;
 pub mod drain_progress;
-mod early_redirects;
+pub mod early_redirects;
 pub mod events;
 pub mod host_volumes;
 pub mod ingress;

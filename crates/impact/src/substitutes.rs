@@ -14,7 +14,7 @@ use stack_planner::ingress::{certificate, certificate_in, owner};
 use crate::ingress::{wider_name, withhold};
 
 /// Returns the names of a certificate, and its expiry.
-type Inspect = fn(&Content) -> Option<(Vec<String>, Timestamp)>;
+pub type Inspect = fn(&Content) -> Option<(Vec<String>, Timestamp)>;
 
 /// Whether the result of [`fill`] may have changed with time alone.
 pub fn has_expired_certificate(state: &State, now: Timestamp, inspect: Inspect) -> bool {
@@ -30,6 +30,30 @@ pub fn has_expired_certificate(state: &State, now: Timestamp, inspect: Inspect) 
 }
 
 pub fn fill(state: &State, document: &mut IngressDocument, now: Timestamp, inspect: Inspect) {
+    fill_certificates(state, document, now, inspect);
+    withhold(document, names_of_plain_wildcards(state, document));
+    crate::early_redirects::postpone(state, document);
+}
+
+/// The names that [`fill`] leaves to the wildcard of another stack until they have a certificate, each with that wildcard.
+#[must_use]
+pub fn withheld_names(state: &State, now: Timestamp, inspect: Inspect) -> BTreeMap<String, String> {
+    let routes = || state.ingress.routes().map(|(.., route)| route);
+    if !routes().any(|route| route.host.starts_with('*') && route.tls == Tls::None)
+        || !routes().any(|route| is_waiting(&state.ingress, route, now))
+    {
+        return BTreeMap::new();
+    }
+    let mut document = crate::ingress::document(state);
+    fill(state, &mut document, now, inspect);
+    let served: BTreeSet<&str> = document.routes.iter().map(|served| served.route.host.as_str()).collect();
+    let withheld = routes().filter(|route| !served.contains(route.host.as_str()));
+    withheld
+        .filter_map(|route| Some((route.host.clone(), wider_name(&route.host, |name| served.contains(name))?)))
+        .collect()
+}
+
+pub(crate) fn fill_certificates(state: &State, document: &mut IngressDocument, now: Timestamp, inspect: Inspect) {
     let ingress = &state.ingress;
     let of_secrets = LazyCell::new(|| {
         let former = ingress.former_tls.values().filter_map(|tls| match tls {
@@ -98,8 +122,6 @@ pub fn fill(state: &State, document: &mut IngressDocument, now: Timestamp, inspe
             pass_through(document, service, route);
         }
     }
-    withhold(document, names_of_plain_wildcards(state, document));
-    crate::early_redirects::postpone(state, document);
 }
 
 /// The new names without a certificate whose visitors came in plain HTTP, and would be redirected to a failing handshake.

@@ -31,6 +31,9 @@ pub(super) fn check(state: &State, command: &Command, now: Timestamp) -> Result<
     check_stand_ins_stay(state, command)?;
     if let Command::PutStack { spec, .. } | Command::Release { spec, .. } | Command::EditStack { spec, .. } = command {
         route_changes::check(state, spec, || applied(state, command))?;
+        if !matches!(command, Command::Release { options: ReleaseOptions { kind: ReleaseKind::Rollback, .. }, .. }) {
+            route_changes::check_redirects(state, spec, now, || applied(state, command))?;
+        }
     }
     match command {
         Command::PutStack { spec, contents, .. } | Command::Release { spec, contents, services: None, .. } => {

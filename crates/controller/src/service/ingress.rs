@@ -31,6 +31,7 @@ const MAINTENANCE_PAGE: &str = "<!doctype html>\n<meta name=\"viewport\" content
 /// Pure. The routes of all stacks or of one, sorted by host and path.
 pub(super) fn route_views(state: &State, stack: Option<&str>, proxies: &[ProxyView]) -> Vec<RouteView> {
     let (due, awaited) = (schedule(&state.ingress), awaited_names(&state.ingress));
+    let withheld = substitutes::withheld_names(state, state.time, x509::inspect);
     let backends = |key: &ServiceKey| {
         let tasks = state.tasks_of(key).filter(|task| task.is_active() && task.status.ready);
         let tasks = tasks.filter_map(|task| Some((task.id, state.nodes.get(&task.node)?)));
@@ -62,6 +63,7 @@ pub(super) fn route_views(state: &State, stack: Option<&str>, proxies: &[ProxyVi
         // The client may have no right to see the service of another stack.
         let former = routed.predecessor(route).filter(|old| old.service.stack == key.stack);
         let wildcard = awaited.get(route.host.as_str()).map(ToString::to_string);
+        let wildcard = wildcard.or_else(|| withheld.get(&route.host).cloned());
         RouteView {
             refused: accepts.is_some_and(|accepts| !accepts || was_refused),
             url: route.url(),

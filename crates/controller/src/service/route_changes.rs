@@ -4,9 +4,11 @@ use std::cell::LazyCell;
 use std::collections::BTreeSet;
 
 use stack_api::ErrorCode;
+use stack_certificates::x509;
 use stack_impact::backends::{Login, login};
+use stack_impact::early_redirects::{premature, secure_targets};
 use stack_model::ingress::{ForwardAuth, IngressRoute, Tls, serving_route};
-use stack_model::{ServiceKey, ServiceName, StackName, StackSpec, TaskId, TaskSpec};
+use stack_model::{ServiceKey, ServiceName, StackName, StackSpec, TaskId, TaskSpec, Timestamp};
 use stack_planner::State;
 
 use super::Failure;
@@ -33,6 +35,30 @@ pub(super) fn check(state: &State, spec: &StackSpec, apply: impl FnOnce() -> Opt
     Err(Failure::new(ErrorCode::Conflict, message).with_hint(
         "first finish a release of the login that answers the old and the new path, or add the new login as another service with another route",
     ))
+}
+
+/// Rejects a redirect that would send the visitors of a working URL to a failing handshake.
+pub(super) fn check_redirects(
+    state: &State,
+    spec: &StackSpec,
+    now: Timestamp,
+    apply: impl FnOnce() -> Option<State>,
+) -> Result<(), Failure> {
+    let known: BTreeSet<_> =
+        state.ingress.of_stack(&spec.name).flat_map(|(_, routed)| &routed.routes).flat_map(redirects).collect();
+    // The current files must be accepted after a restore, which has lost the later certificates.
+    let is_relevant = !state.unverified.stacks.contains(&spec.name)
+        && routes_of(spec).flat_map(redirects).any(|one| !known.contains(&one));
+    let Some(after) = is_relevant.then(apply).flatten() else { return Ok(()) };
+    let Some((route, target)) = premature((state, &after), &spec.name, now, x509::inspect) else { return Ok(()) };
+    let message = format!("{} would redirect its visitors to {target}, which has no certificate yet", route.url());
+    Err(Failure::new(ErrorCode::Conflict, message).with_hint(format!(
+        "first deploy the route of {target} beside the present one, and add the redirect once `stack ingress ls` shows its certificate"
+    )))
+}
+
+fn redirects(route: &IngressRoute) -> impl Iterator<Item = (&str, &str, &str)> {
+    secure_targets(route).map(|target| (route.host.as_str(), route.path.as_str(), target))
 }
 
 fn keeps_tasks(state: &State, after: &State, key: &ServiceKey) -> bool {

@@ -383,3 +383,30 @@ fn a_host_that_was_down_at_the_backup_opens_no_restored_route() {
     };
     assert_eq!([1, 2].map(opens), [true, false]);
 }
+
+#[test]
+fn a_redirect_that_cannot_wait_for_its_certificate_is_found() {
+    let is_premature = |to: &str, allow: &[&str], issued: &[&str]| {
+        let mut cluster =
+            deployed(1, with_routes(&[IngressRoute::new("old.test", 80), IngressRoute::new("new.test", 80)]));
+        issued.iter().for_each(|name| issue(&mut cluster, name));
+        let before = cluster.state.clone();
+        let redirect = IngressRoute {
+            port: None,
+            redirect: Some(to.to_owned()),
+            allow: allow.iter().map(|network| network.parse().unwrap()).collect(),
+            ..IngressRoute::new("old.test", 80)
+        };
+        let spec = with_routes(&[redirect, IngressRoute::new("new.test", 80)]);
+        let name = spec.name.clone();
+        cluster.deploy(spec);
+        stack_impact::early_redirects::premature((&before, &cluster.state), &name, before.time, |_| None).is_some()
+    };
+    assert!(is_premature("https://new.test/app", &[], &["old.test"]));
+    assert!(is_premature("https://new.test:8443", &[], &["old.test"]));
+    assert!(is_premature("https://new.test", &["192.0.2.0/24"], &["old.test"]));
+    assert!(!is_premature("https://new.test", &[], &["old.test"]), "it waits");
+    assert!(!is_premature("https://new.test/app", &[], &["old.test", "new.test"]));
+    assert!(!is_premature("https://new.test/app", &[], &[]), "the old name has never worked");
+    assert!(!is_premature("https://elsewhere.test/app", &[], &["old.test"]));
+}
