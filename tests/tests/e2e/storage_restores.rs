@@ -276,6 +276,8 @@ fn no_command_returns_to_the_backup_while_a_host_may_run_a_newer_version() {
         "rollout resume shop",
         "scale shop/db=2",
         "stop shop",
+        "start shop",
+        "restart shop/db",
     ];
     for command in commands {
         let output = cluster.stack(&Vec::from_iter(command.split(' ')));

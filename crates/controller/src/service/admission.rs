@@ -43,7 +43,10 @@ pub(super) fn check(state: &State, command: &Command, now: Timestamp) -> Result<
             ingress_checks::check_partial(state, spec, |name| services.contains(name))?;
             stack(state, spec, contents, now)
         }
-        Command::EditStack { spec, .. } => stack(state, spec, &Contents::new(), now),
+        Command::EditStack { spec, service, .. } => {
+            ingress_checks::check_partial(state, spec, |name| service.as_ref() == Some(name))?;
+            stack(state, spec, &Contents::new(), now)
+        }
         Command::RemoveStack { stack } => ingress_checks::keep_authenticators(state, stack, None),
         Command::UpdateFile { kind, name, content, .. } => {
             ingress_checks::check_update(state, *kind, name, content, now)

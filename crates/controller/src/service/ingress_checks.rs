@@ -130,10 +130,12 @@ fn check_new_authenticator(state: &State, stack: &StackName, route: &IngressRout
         .with_hint(format!("start it first; `stack ps {key}` shows its tasks")))
 }
 
-/// Pure. Rejects a new version of a stack, or its removal, if another stack would lose its authentication service.
+/// Pure. Rejects a new version of a stack, or its removal, if a route would lose its authentication service.
 pub(super) fn keep_authenticators(state: &State, stack: &StackName, new: Option<&StackSpec>) -> Result<(), Failure> {
-    for (user, _, route) in state.ingress.routes().filter(|(user, ..)| user.stack != *stack) {
-        let own = state.ingress.authenticator(&user.stack, route).filter(|(key, _)| key.stack == *stack);
+    let foreign = state.ingress.routes().map(|(key, _, route)| (&key.stack, route)).filter(|(user, _)| *user != stack);
+    // The change of one service does not validate the routes of the others.
+    for (user, route) in foreign.chain(new.into_iter().flat_map(routes_of).map(|route| (stack, route))) {
+        let own = state.ingress.authenticator(user, route).filter(|(key, _)| key.stack == *stack);
         let (Some((key, _)), Some(auth)) = (own, &route.options.forward_auth) else { continue };
         let service = new.and_then(|spec| spec.services.get(&key.service));
         if !service.is_some_and(|service| service.ingress.iter().any(|route| route.can_authenticate(auth))) {
@@ -152,17 +154,20 @@ pub(super) fn check_partial(
     spec: &StackSpec,
     is_changed: impl Fn(&ServiceName) -> bool,
 ) -> Result<(), Failure> {
+    let foreign = state.ingress.routes().filter(|(key, _, route)| key.stack != spec.name && route.host.starts_with('*'));
+    let wildcards: Vec<&IngressRoute> = foreign.map(|(.., route)| route).collect();
     for (key, _, old) in state.ingress.routes().filter(|(key, ..)| key.stack == spec.name && is_changed(&key.service)) {
-        let Some(new) = ingress::serving_route_as(routes_of(spec), &old.host, &old.path, old.is_tcp()) else {
-            continue;
+        let all = routes_of(spec).chain(wildcards.iter().copied());
+        let new = ingress::serving_route_as(all, &old.host, &old.path, old.is_tcp());
+        let Some((new, rule)) = new.and_then(|new| Some((new, new.lost_rule(old)?))) else { continue };
+        let owner = match spec.services.iter().find(|(_, service)| service.ingress.contains(new)) {
+            Some((owner, _)) if is_changed(owner) => continue,
+            Some((owner, _)) => format!("`{owner}`"),
+            None => format!("the route `{}` of another stack", new.host),
         };
-        let owner = spec.services.iter().find(|(_, service)| service.ingress.contains(new)).map(|(name, _)| name);
-        if let (Some(rule), Some(owner)) = (new.lost_rule(old), owner.filter(|owner| !is_changed(owner))) {
-            let message = format!("without the route of `{key}`, `{owner}` would serve {} without `{rule}`", old.url());
-            return Err(
-                Failure::new(ErrorCode::Conflict, message).with_hint("deploy or roll back the whole stack instead")
-            );
-        }
+        let message = format!("without the route of `{key}`, {owner} would serve {} without `{rule}`", old.url());
+        return Err(Failure::new(ErrorCode::Conflict, message)
+            .with_hint("deploy, roll back or remove the whole stack with `stack` instead"));
     }
     Ok(())
 }

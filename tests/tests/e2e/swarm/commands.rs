@@ -225,3 +225,23 @@ fn the_rollback_of_a_scaling_is_no_release_and_an_update_names_the_migration_tha
     assert!(response["Warnings"].to_string().contains("is still running and is being stopped"), "{response}");
     cluster.down();
 }
+
+#[test]
+fn the_removal_of_one_service_neither_opens_nor_closes_a_protected_site() {
+    let cluster = cluster(1, 1, &[]);
+    let docker = Docker::on(&cluster, "node1");
+    let service = |route: &str| {
+        let idle = "image: 'busybox:test', command: [sleep, '9999'], stop_grace_period: 0s";
+        format!("{{{idle}, x-stack-ingress: [{{{route}, port: 80, tls: none}}]}}")
+    };
+    let [any, login, web] =
+        ["host: '*.test'", "host: sso.test", "host: shop.test, forward_auth: {service: login, path: /auth}"].map(service);
+    for (name, services) in [("old", format!("any: {any}")), ("shop", format!("login: {login}, web: {web}"))] {
+        let file = cluster.file("app.yml", &format!("name: {name}\nservices: {{{services}}}"));
+        cluster.stack_ok(&["deploy", "--detach", &file]);
+    }
+    docker.refuses("service rm shop_login", "needs `shop/login` and its route");
+    docker.refuses("service rm shop_web", "`*.test` of another stack would serve http://shop.test");
+    docker.ok("service rm old_any shop_web shop_login");
+    cluster.down();
+}
