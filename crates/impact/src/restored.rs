@@ -17,11 +17,14 @@ pub fn is_unverified(state: &State, stack: &StackName) -> bool {
         || (!state.stacks.contains_key(stack) && awaited_hosts(state).is_some())
 }
 
-/// The hosts that may run a service in a newer version than the backup has, unless one that has reported runs it.
+/// The hosts that may run a service in a newer version than the backup has, unless one that has reported has run it since before
+/// the restore. A task that started later has the version of the backup in any case.
 #[must_use]
 pub fn awaited_for(state: &State, key: &ServiceKey) -> Option<String> {
     let is_undecided = state.reconciliation.as_ref().is_some_and(|found| !found.is_decided(key));
-    let is_reported = || state.tasks_of(key).any(|task| task.is_active() && !state.is_pending(task.node));
+    let has_survived = |task: &Task| task.status.pid.is_some() && precedes_restore(state, task.status.since);
+    let is_reported =
+        || state.tasks_of(key).any(|task| task.is_active() && !state.is_pending(task.node) && has_survived(task));
     let is_known = !is_undecided || !state.unverified.stacks.contains(&key.stack) || !state.services.contains_key(key);
     if is_known || is_reported() { None } else { awaited_hosts(state) }
 }

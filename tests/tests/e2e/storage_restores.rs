@@ -292,3 +292,32 @@ fn no_command_returns_to_the_backup_while_a_host_may_run_a_newer_version() {
     assert_eq!(shell(&cluster, "shop/db", "cat /data/starts"), "one three three");
     cluster.down();
 }
+
+#[test]
+fn a_task_that_the_restored_cluster_has_started_says_nothing_about_awaited_hosts() {
+    let cluster = cluster(2, 1, &[]);
+    let deploy = |version: u8| {
+        let idle = "image: 'busybox:test', command: [sleep, '9999'], stop_grace_period: 0s, deploy: {mode: global}";
+        deploy_text(&cluster, &format!("name: shop\nservices: {{web: {{{idle}, environment: [VERSION={version}]}}}}"))
+    };
+    deploy(1);
+    deploy(2);
+    restore_after(&cluster, || {
+        deploy(3);
+        cluster.dev(&["kill", "node2"]);
+    });
+    cluster.wait("the version of the backup", || {
+        let tasks = cluster.json(&["ps", "shop"]);
+        let runs = |task: &&serde_json::Value| task["node"] == "node1" && task["pid"].is_number();
+        let task = tasks.as_array().unwrap().iter().find(runs).ok_or(tasks.to_string())?;
+        let output = cluster.stack(&["exec", task["id"].as_str().unwrap(), "env"]);
+        text(&output).contains("VERSION=2").then_some(()).ok_or(text(&output))
+    });
+    let output = cluster.stack(&["rollback", "shop"]);
+    assert!(
+        !output.status.success() && text(&output).contains("newer than the restored backup on node2"),
+        "{}",
+        text(&output)
+    );
+    cluster.down();
+}
