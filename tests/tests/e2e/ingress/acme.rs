@@ -294,3 +294,22 @@ fn lego_obtains_a_wildcard_with_the_script_of_the_manual() {
     drop(pebble);
     cluster.down();
 }
+
+#[test]
+fn a_working_url_is_not_redirected_to_a_name_without_a_certificate() {
+    let cluster = cluster(1, 1, &[]);
+    let pebble = Pebble::start(&cluster, 3600);
+    let [old, new] = ["{host: old.test, port: 8080, tls: none}", "{host: new.test, port: 8080}"];
+    let moved = shop("1", "{}", &["{host: old.test, tls: none, redirect: 'https://new.test/app'}", new], "");
+    deploy_ok(&cluster, &shop("1", "{}", &[old], ""));
+    let (code, output) = super::deploy(&cluster, &moved);
+    assert!(code != 0 && output.contains("new.test, which has no certificate"), "{output}");
+    pebble.point("new.test", "node1");
+    deploy_ok(&cluster, &shop("1", "{}", &[old, new], ""));
+    cluster.wait("its certificate", || {
+        let (code, output) = super::deploy(&cluster, &moved);
+        (code == 0).then_some(()).ok_or(output)
+    });
+    drop(pebble);
+    cluster.down();
+}
