@@ -710,7 +710,8 @@ impl Engine {
         // The status outlives the process until the exit is published: without one, it would appear to have no health check.
         let health = data.health.clone().filter(|_| matches!(state, ContainerState::Running { .. }));
         let mut notes = data.notes.clone();
-        let paused = data.pause.is_some();
+        let (paused, paused_by_user) =
+            (data.pause.is_some(), data.pause.as_ref().is_some_and(|pause| pause.readers == 0));
         drop(data);
         notes.extend(slot.log_troubles());
         let attachment = self.inner.launcher.networking.networks.attachment(record.id.as_str()).unwrap_or_default();
@@ -737,6 +738,7 @@ impl Engine {
             starts: record.starts,
             restarts: record.restarts,
             paused,
+            paused_by_user,
             restarting,
             previous_run: record.previous_run.clone(),
             selinux: record.selinux.clone(),

@@ -165,6 +165,7 @@ impl FakeHost {
                 state: container.state.clone(),
                 ports: ports.collect(),
                 volumes: container.volumes(),
+                is_paused: false,
                 complaint: matches!(container.state, ObservedState::Running { health: Some(Health::Unhealthy), .. })
                     .then(|| "the ledger is locked".to_owned()),
             };

@@ -48,6 +48,8 @@ pub struct ObservedContainer {
     pub ports: Vec<(u16, &'static str)>,
     /// The output of the latest health check, if that check made the container unhealthy.
     pub complaint: Option<String>,
+    /// Frozen by `docker pause`.
+    pub is_paused: bool,
     pub volumes: ObservedVolumes,
 }
 

@@ -140,6 +140,7 @@ mod tests {
             state,
             ports: Vec::new(),
             complaint: None,
+            is_paused: false,
             volumes: Default::default(),
         };
         let mut have = Observed { containers: [(task, container)].into(), ..Observed::default() };

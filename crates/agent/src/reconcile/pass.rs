@@ -129,6 +129,7 @@ mod tests {
             state: exited,
             ports: Vec::new(),
             complaint: None,
+            is_paused: false,
             volumes: Default::default(),
         };
         let have = Observed { containers: BTreeMap::from([(task, container)]), ..Observed::default() };

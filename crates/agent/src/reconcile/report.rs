@@ -94,7 +94,8 @@ fn status(member: Member<'_>, memory: &TaskMemory) -> TaskStatus {
             status.last_end = memory.last_end.clone().filter(|_| memory.restarts > 0);
             since = Some(*started);
             let starting = is_starting(memory, assigned);
-            status.ready = !stopping && !starting && matches!(health, None | Some(Health::Healthy));
+            let paused = container.filter(|container| container.is_paused);
+            status.ready = !stopping && !starting && paused.is_none() && matches!(health, None | Some(Health::Healthy));
             if stopping {
                 Phase::Stopping
             } else {
@@ -105,6 +106,10 @@ fn status(member: Member<'_>, memory: &TaskMemory) -> TaskStatus {
                 if *health == Some(Health::Unhealthy) {
                     let complaint = container.and_then(|container| container.complaint.as_deref());
                     status.message = Some(with_probe_output("its health check is failing", complaint));
+                }
+                if let Some(container) = paused {
+                    status.message =
+                        Some(format!("it is paused: `docker unpause {}` on its host resumes it", container.id));
                 }
                 Phase::Running
             }

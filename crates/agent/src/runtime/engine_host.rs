@@ -395,7 +395,14 @@ fn observed(container: &Container, volumes: ObservedVolumes) -> ObservedContaine
     let ports = container.config.ports.iter().map(|port| (port.host_port, port.protocol.as_str())).collect();
     let unhealthy = container.health.as_ref().filter(|state| state.health == Health::Unhealthy);
     let complaint = unhealthy.and_then(|state| last_line(&state.last_output));
-    ObservedContainer { id: container.id.to_string(), state, ports, complaint, volumes }
+    ObservedContainer {
+        id: container.id.to_string(),
+        state,
+        ports,
+        complaint,
+        is_paused: container.paused_by_user,
+        volumes,
+    }
 }
 
 impl Host for EngineHost {

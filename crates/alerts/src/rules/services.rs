@@ -233,12 +233,16 @@ impl Subject<'_> {
         let was_rejected = |task: &&Task| task.status.phase == Phase::Rejected && is_current(self.service, task);
         match tasks.first().filter(|task| task.desired == DesiredState::Running && task.status.phase != Phase::Lost) {
             None => self.service.unplaced.is_none() || (self.service.rollout.is_gated() && self.has_stand_in()),
-            Some(Task { status, node, claim, .. }) => {
+            Some(Task { status, node, claim, was_ready_for, .. }) => {
                 let mut expected = claim.iter().flat_map(|claim| claim.expected.keys());
                 let lacks_volume =
                     expected.any(|name| stack_planner::volumes::inventory::is_missing(self.state, name, *node));
                 let is_retry = tasks.get(1).is_some_and(was_rejected);
-                !status.has_had_failure() && !lacks_volume && !is_retry && self.state.is_up(*node)
+                !status.has_had_failure()
+                    && was_ready_for.is_none()
+                    && !lacks_volume
+                    && !is_retry
+                    && self.state.is_up(*node)
             }
         }
     }

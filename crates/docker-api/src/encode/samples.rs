@@ -31,6 +31,7 @@ pub fn container(id: &str, name: &str, state: ContainerState) -> Container {
         starts: 1,
         restarts: 0,
         paused: false,
+        paused_by_user: false,
         restarting: false,
         previous_run: None,
         selinux: None,

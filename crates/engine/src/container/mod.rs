@@ -92,6 +92,8 @@ pub struct Container {
     pub restarts: u32,
     /// Its processes are frozen.
     pub paused: bool,
+    /// They stay frozen until a user resumes them, unlike during a copy of their volumes.
+    pub paused_by_user: bool,
     /// The container has exited and is waiting to be restarted.
     pub restarting: bool,
     /// How the run before the latest start ended. Failed starts do not count as runs.
