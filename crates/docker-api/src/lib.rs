@@ -37,7 +37,7 @@ use tower::ServiceExt as _;
 
 pub use crate::cluster::{Cluster, ClusterError, ClusterEvents, ClusterNetwork, NewClusterNetwork, NoCluster, Part};
 pub use crate::error::ApiError;
-pub use crate::listener::{Connection, DockerListener};
+pub use crate::listener::{Connection, ConnectionState, DockerListener};
 pub use crate::read_only::{ReadOnly, read_only};
 pub use crate::routes::Name;
 

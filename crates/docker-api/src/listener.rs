@@ -3,12 +3,28 @@
 
 use std::io;
 use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::task::{Context, Poll, ready};
 
-use axum::serve::Listener;
+use axum::extract::connect_info::Connected;
+use axum::serve::{IncomingStream, Listener};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::unix::SocketAddr;
 use tokio::net::{UnixListener, UnixStream};
+
+/// What the requests of one connection share. The Docker CLI sends all requests of a command on one.
+#[derive(Debug, Clone, Default)]
+pub struct ConnectionState {
+    /// The revision of its last change of a service.
+    pub last_change: Arc<AtomicU64>,
+}
+
+impl Connected<IncomingStream<'_, DockerListener>> for ConnectionState {
+    fn connect_info(_stream: IncomingStream<'_, DockerListener>) -> Self {
+        Self::default()
+    }
+}
 
 /// A local socket for [`axum::serve`].
 #[derive(Debug)]

@@ -42,6 +42,9 @@ pub struct ReleaseOptions {
     pub resume: bool,
     /// The request may be one of several that form one release.
     pub batch: bool,
+    /// Another client has sent the previous request, so a release that has ended keeps its outcome.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub other_client: bool,
     /// For a rollback: the revision that it restores.
     pub target: Option<u64>,
     /// For a rollback: run the restored jobs instead of skipping them.
@@ -134,7 +137,8 @@ pub(crate) fn begin(
 ) -> NewVersion {
     let last =
         before.as_ref().and_then(|stack| stack.versions.last()).filter(|last| now.since(last.time) < BATCH_WINDOW);
-    let continued = last.and_then(|last| last.release.clone());
+    let is_open = |last: &Release| !options.other_client || last.outcome == ReleaseOutcome::InProgress;
+    let continued = last.and_then(|last| last.release.clone()).filter(is_open);
     let continued = continued.filter(|last| options.batch && last.batch && last.services.is_disjoint(&services));
     let (mut inherited, mut atomic) = (BTreeSet::new(), options.atomic);
     if let Some(last) = &continued {

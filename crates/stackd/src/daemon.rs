@@ -332,7 +332,8 @@ impl Daemon {
             let stop = self.stop.clone();
             let fatal = self.fatal.clone();
             self.tasks.spawn(async move {
-                let server = axum::serve(DockerListener::new(listener), router);
+                let service = router.into_make_service_with_connect_info::<stack_docker_api::ConnectionState>();
+                let server = axum::serve(DockerListener::new(listener), service);
                 let server = server.with_graceful_shutdown(stop.clone().cancelled_owned());
                 // Log and event streams may never end on their own, so end them at shutdown.
                 let ended = async {

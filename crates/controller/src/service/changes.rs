@@ -1,12 +1,13 @@
 //! Changes to running services.
 
 use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use stack_api::ErrorCode;
 use stack_api::bodies::{RestartRequest, ScaleRequest, SetRegistryRequest};
 use stack_api::changes::{EditStackRequest, ServicesRequest};
 use stack_api::views::{Written, WrittenWithWarnings};
-use stack_model::node::PROTOCOL_0_3;
+use stack_model::node::{PROTOCOL_0_3, PROTOCOL_0_4};
 use stack_model::release::ReleaseKind;
 use stack_model::{Contents, RegistryCredential, ServiceKey, ServiceName, ServiceSpec, StackName, StackSpec, TaskId};
 use stack_planner::release::ReleaseOptions;
@@ -84,6 +85,8 @@ pub struct ServiceUpdate<'a> {
     pub login: Option<(&'a str, RegistryCredential)>,
     /// The update restores the service's previous spec.
     pub is_rollback: bool,
+    /// The revision of the client's last change.
+    pub last_change: &'a AtomicU64,
     pub deadline: Deadline,
 }
 
@@ -102,6 +105,8 @@ impl ServiceUpdate<'_> {
             force: force || (is_rerun && state.controllers_support(PROTOCOL_0_3)),
             resume: true,
             batch: !self.is_rollback,
+            other_client: state.controllers_support(PROTOCOL_0_4)
+                && self.last_change.load(Ordering::Relaxed) != preview::revision(state, self.stack),
             run_jobs: true,
             ..ReleaseOptions::default()
         }
@@ -150,7 +155,9 @@ pub async fn update_service<E>(
         let is_conflict = outcome.as_ref().is_err_and(|failure| failure.0.code == ErrorCode::Conflict);
         let revision = |state: &State| preview::revision(state, update.stack);
         if !is_conflict || update.deadline.has_passed() || revision(&*context.read().await?) == revision(&state) {
-            outcome?;
+            if let Written { revision, changed: true } = outcome? {
+                update.last_change.store(revision, Ordering::Relaxed);
+            }
             warnings.extend(releases::interrupted_jobs(context, &state, update.stack).await);
             return Ok(Ok(warnings));
         }

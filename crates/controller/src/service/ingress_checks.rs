@@ -154,7 +154,8 @@ pub(super) fn check_partial(
     spec: &StackSpec,
     is_changed: impl Fn(&ServiceName) -> bool,
 ) -> Result<(), Failure> {
-    let foreign = state.ingress.routes().filter(|(key, _, route)| key.stack != spec.name && route.host.starts_with('*'));
+    let foreign =
+        state.ingress.routes().filter(|(key, _, route)| key.stack != spec.name && route.host.starts_with('*'));
     let wildcards: Vec<&IngressRoute> = foreign.map(|(.., route)| route).collect();
     for (key, _, old) in state.ingress.routes().filter(|(key, ..)| key.stack == spec.name && is_changed(&key.service)) {
         let all = routes_of(spec).chain(wildcards.iter().copied());

@@ -269,6 +269,22 @@ fn the_requests_of_one_docker_stack_deploy_form_one_release() {
 }
 
 #[test]
+fn another_client_joins_only_a_release_in_progress() {
+    for (pause, expected) in [(0, two("web:1", "api:1")), (8_000, two("web:2", "api:1"))] {
+        let mut cluster = deployed(1, two("web:1", "api:1"));
+        let options = ReleaseOptions { kind: ReleaseKind::Edit, batch: true, other_client: true, ..Default::default() };
+        release(&mut cluster, two("web:2", "api:1"), Some("web"), options.clone()).unwrap();
+        for _ in 0..pause / 500 {
+            cluster.pass(500);
+            cluster.settle();
+        }
+        release(&mut cluster, two("web:2", "api:2"), Some("api"), options).unwrap();
+        cluster.settle_over_time();
+        assert_eq!(rollback_of(app(&cluster), Scope::Stack).unwrap().1, expected);
+    }
+}
+
+#[test]
 fn a_lock_rejects_releases_and_removal_but_not_scaling() {
     let mut cluster = deployed(1, two("web:1", "api:1"));
     let lock = |reason: Option<&str>| Command::SetLock { stack: stack_name("app"), reason: reason.map(str::to_owned) };

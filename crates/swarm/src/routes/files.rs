@@ -17,6 +17,7 @@ use stack_controller::service::secrets;
 use stack_model::{Content, FileKind};
 use stack_routing::{get, post};
 
+use super::editing::{Editor, edit};
 use super::{Client, Manager};
 use crate::SwarmError;
 use crate::documents::files::{Document, document, find, list};
@@ -47,7 +48,7 @@ pub fn routes(kind: FileKind) -> Router<Swarm> {
     let make = move |State(swarm): State<Swarm>, client: Client, manager: Manager, body: Bytes| {
         create(swarm, client, manager, kind, body)
     };
-    let delete = move |State(swarm): State<Swarm>, client: Client, manager: Manager, Name(name): Name| {
+    let delete = move |State(swarm): State<Swarm>, client: Editor, manager: Manager, Name(name): Name| {
         remove(swarm, client, manager, kind, name)
     };
     let change = move |State(swarm): State<Swarm>,
@@ -123,7 +124,7 @@ async fn create(
 
 async fn remove(
     swarm: Swarm,
-    Client(actor): Client,
+    editor: Editor,
     Manager(snapshot): Manager,
     kind: FileKind,
     name: String,
@@ -133,7 +134,7 @@ async fn remove(
         return Ok(StatusCode::NO_CONTENT);
     }
     if let Some(stack) = &file.stack {
-        super::editing::edit(&swarm, &actor, (stack, None), None, |_, spec| {
+        edit(&swarm, &editor, (stack, None), None, |_, spec| {
             let used = |service: &stack_model::ServiceSpec, key: &str| service.file_keys(kind).any(|used| used == key);
             let full = |key: &str, given: Option<&String>| stack.full_name(given, key);
             let key = spec.files(kind).iter().find(|(key, one)| full(key, one.name.as_ref()) == file.name);
@@ -152,7 +153,7 @@ async fn remove(
         FileKind::Secret => routes::REMOVE_SECRET,
         FileKind::Config => routes::REMOVE_CONFIG,
     };
-    secrets::remove(&*swarm.begin(&actor, route).await?, kind, file.name).await.map_err(cluster_error)?;
+    secrets::remove(&*swarm.begin(&editor.actor, route).await?, kind, file.name).await.map_err(cluster_error)?;
     Ok(StatusCode::NO_CONTENT)
 }
 

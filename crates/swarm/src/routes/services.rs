@@ -12,8 +12,8 @@ use stack_model::node::PROTOCOL_0_3;
 use stack_model::{RegistryCredential, ServiceKey, StackName, StackSpec};
 use stack_planner::state::State as ClusterState;
 
-use super::editing::{edit, roll_back};
-use super::{Client, Manager, in_sequence};
+use super::editing::{Editor, edit, roll_back};
+use super::{Manager, in_sequence};
 use crate::Swarm;
 use crate::SwarmError;
 use crate::documents::names::{NAMESPACE, OWN_NAME, place, service_name};
@@ -74,7 +74,7 @@ fn registry_login<'a>(headers: &HeaderMap, spec: &'a ServiceSpec) -> Option<(&'a
 /// `POST /services/create`.
 pub async fn create(
     State(swarm): State<Swarm>,
-    Client(actor): Client,
+    editor: Editor,
     Manager(snapshot): Manager,
     headers: HeaderMap,
     body: Bytes,
@@ -111,7 +111,7 @@ pub async fn create(
         Ok(false)
     };
     let login = registry_login(&headers, &requested);
-    let about_data = edit(&swarm, &actor, (&place.key.stack, Some(&place.key.service)), login, change).await?;
+    let about_data = edit(&swarm, &editor, (&place.key.stack, Some(&place.key.service)), login, change).await?;
     let warnings = all_warnings(warnings, &about_data);
     Ok((StatusCode::CREATED, Json(json!({"ID": place.key.docker_id(), "Warnings": warnings}))))
 }
@@ -142,7 +142,7 @@ fn move_networks(spec: &mut ServiceSpec) {
 /// `POST /services/{id}/update`.
 pub async fn update(
     State(swarm): State<Swarm>,
-    Client(actor): Client,
+    editor: Editor,
     Manager(snapshot): Manager,
     Name(name): Name,
     parameters: Parameters,
@@ -171,9 +171,9 @@ pub async fn update(
         }
     };
     let about_data = if rolls_back {
-        roll_back(&swarm, &actor, key, change).await?
+        roll_back(&swarm, &editor, key, change).await?
     } else {
-        edit(&swarm, &actor, (&key.stack, Some(&key.service)), registry_login(&headers, &requested), change).await?
+        edit(&swarm, &editor, (&key.stack, Some(&key.service)), registry_login(&headers, &requested), change).await?
     };
     Ok(Json(json!({"Warnings": all_warnings(warnings, &about_data)})))
 }
@@ -187,13 +187,13 @@ fn is_still(state: &ClusterState, key: &ServiceKey, based_on: u64) -> Result<(),
 /// `DELETE /services/{id}`.
 pub async fn remove(
     State(swarm): State<Swarm>,
-    Client(actor): Client,
+    editor: Editor,
     Manager(snapshot): Manager,
     Name(name): Name,
 ) -> Result<StatusCode, ApiError> {
     let (key, _) = find(&snapshot.state, &name)?;
     swarm.departed.note(&snapshot.state, &key.stack);
-    edit(&swarm, &actor, (&key.stack, Some(&key.service)), None, |_, spec| {
+    edit(&swarm, &editor, (&key.stack, Some(&key.service)), None, |_, spec| {
         spec.services.remove(&key.service);
         Ok(false)
     })

@@ -235,7 +235,8 @@ fn the_removal_of_one_service_neither_opens_nor_closes_a_protected_site() {
         format!("{{{idle}, x-stack-ingress: [{{{route}, port: 80, tls: none}}]}}")
     };
     let [any, login, web] =
-        ["host: '*.test'", "host: sso.test", "host: shop.test, forward_auth: {service: login, path: /auth}"].map(service);
+        ["host: '*.test'", "host: sso.test", "host: shop.test, forward_auth: {service: login, path: /auth}"]
+            .map(service);
     for (name, services) in [("old", format!("any: {any}")), ("shop", format!("login: {login}, web: {web}"))] {
         let file = cluster.file("app.yml", &format!("name: {name}\nservices: {{{services}}}"));
         cluster.stack_ok(&["deploy", "--detach", &file]);
@@ -243,5 +244,35 @@ fn the_removal_of_one_service_neither_opens_nor_closes_a_protected_site() {
     docker.refuses("service rm shop_login", "needs `shop/login` and its route");
     docker.refuses("service rm shop_web", "`*.test` of another stack would serve http://shop.test");
     docker.ok("service rm old_any shop_web shop_login");
+    cluster.down();
+}
+
+#[test]
+fn a_release_that_has_succeeded_stays_and_a_paused_task_is_a_problem() {
+    let cluster = cluster(1, 1, &[]);
+    let docker = Docker::on(&cluster, "node1");
+    let idle = "{image: 'busybox:test', command: [sleep, '9999'], stop_grace_period: 0s}";
+    cluster.stack_ok(&[
+        "deploy",
+        &cluster.file("app.yml", &format!("name: shop\nservices: {{api: {idle}, web: {idle}}}")),
+    ]);
+    for service in ["web", "api"] {
+        docker.ok(&format!("{UPDATE} -d --update-monitor 100ms --env-add VERSION=2 shop_{service}"));
+        cluster.stack_ok(&["rollout", "status", "shop", "--wait"]);
+    }
+    cluster.stack_ok(&["rollback", "shop"]);
+    assert_eq!(
+        docker.ok("service inspect -f {{.Spec.TaskTemplate.ContainerSpec.Env}} shop_web shop_api"),
+        "[VERSION=2]\n[]"
+    );
+
+    let container = docker.ok("ps -q -f name=shop_web");
+    for (command, expected) in [("pause", "it is paused"), ("unpause", "no problems")] {
+        docker.ok(&format!("{command} {container}"));
+        cluster.wait(expected, || {
+            let status = cluster.stack_ok(&["status"]);
+            status.contains(expected).then_some(()).ok_or(status)
+        });
+    }
     cluster.down();
 }
