@@ -10,6 +10,7 @@ pub mod early_redirects;
 pub mod events;
 pub mod host_volumes;
 pub mod ingress;
+pub mod limits;
 pub mod origin;
 pub mod removal;
 pub mod restored;

@@ -12,7 +12,6 @@ mod content_references;
 mod dedup;
 pub mod images;
 pub mod ingress;
-pub mod limits;
 pub mod names;
 pub mod networks;
 pub mod partners;

@@ -506,7 +506,7 @@ impl Store {
     /// The checks that precede every proposal: size limits, and whether all controllers can read the command.
     pub(crate) fn check(&self, command: &Command) -> Result<(), ProposeError> {
         let state = self.state();
-        stack_planner::limits::check(&state, command)?;
+        stack_impact::limits::check(&state, command)?;
         check_protocol(&state, command.min_protocol())
     }
 

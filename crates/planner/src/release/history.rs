@@ -3,6 +3,7 @@
 //! diverge.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
@@ -14,7 +15,6 @@ use stack_model::swarm::AS_SENT;
 use stack_model::{ContentId, FileKind, RequestId, ServiceName, StackName, StackSpec, Timestamp};
 
 use crate::command::Entry;
-use crate::limits::written_size;
 use crate::release::Release;
 use crate::state::{Stack, State};
 
@@ -282,4 +282,23 @@ fn of_service(before: &ServiceSpec, after: &ServiceSpec) -> Vec<String> {
         words.extend(changed.map(|key| key.replace('_', " ")));
     }
     words
+}
+
+/// The serialized size of a value in the log and in snapshots.
+#[must_use]
+pub fn written_size(value: &impl Serialize) -> u64 {
+    struct Count(u64);
+    impl io::Write for Count {
+        fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+            self.0 = self.0.saturating_add(bytes.len() as u64);
+            Ok(bytes.len())
+        }
+
+        fn flush(&mut self) -> io::Result<()> {
+            Ok(())
+        }
+    }
+    let mut count = Count(0);
+    // A value that cannot be serialized is never proposed.
+    serde_json::to_writer(&mut count, value).map_or(u64::MAX, |()| count.0)
 }

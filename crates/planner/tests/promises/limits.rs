@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use proptest::prelude::*;
+use stack_impact::limits::check;
 use stack_model::RegistryCredential;
 use stack_model::spec::ServiceMode;
-use stack_planner::limits::check;
 use stack_planner::{Command, Rejected};
 use stack_testkit::cluster::{Cluster, node};
 use stack_testkit::specs::{key, service, stack};

@@ -5,16 +5,12 @@
 //! entries in the log.
 
 use std::collections::BTreeMap;
-use std::io;
 
-use serde::Serialize;
 use stack_model::spec::{ServiceMode, ServiceSpec, StackSpec};
 use stack_model::{NodeDescription, NodeId, ServiceKey};
-
-use crate::command::Command;
-use crate::ingress::IngressChange;
-use crate::rejected::Rejected;
-use crate::state::State;
+use stack_planner::ingress::IngressChange;
+use stack_planner::release::history::written_size;
+use stack_planner::{Command, Rejected, State};
 
 /// The maximum total size of one stack's task specs. Snapshots and assignments hold one per task.
 const MAX_TASK_BYTES: u64 = 256 * 1024 * 1024;
@@ -233,22 +229,4 @@ fn describes(description: &NodeDescription) -> Result<(), Rejected> {
         what: "the description of a host (routes and `engine_labels`)".to_owned(),
         limit: format!("must be at most {MAX_DESCRIPTION} bytes, not {size}"),
     })
-}
-
-/// The serialized size of a value in the log and in snapshots.
-pub(crate) fn written_size(value: &impl Serialize) -> u64 {
-    struct Count(u64);
-    impl io::Write for Count {
-        fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-            self.0 = self.0.saturating_add(bytes.len() as u64);
-            Ok(bytes.len())
-        }
-
-        fn flush(&mut self) -> io::Result<()> {
-            Ok(())
-        }
-    }
-    let mut count = Count(0);
-    // A value that cannot be serialized is never proposed.
-    serde_json::to_writer(&mut count, value).map_or(u64::MAX, |()| count.0)
 }
