@@ -131,16 +131,13 @@ fn former(stack: &Stack, name: &StackName, asked: &RollbackRequest) -> Result<(u
     }
 }
 
-/// The present specification, without a scaling to 0 since the latest release.
+/// The present specification, without a scaling to 0.
 fn with_replicas(stack: &Stack, only: Option<&ServiceName>) -> StackSpec {
     let mut spec = StackSpec::clone(&stack.spec);
-    let released = stack.latest_release().and_then(|(version, _)| version.spec.as_ref());
-    for (name, old) in released.iter().flat_map(|released| &released.services) {
-        let owner = old.container.sidecar.as_ref().map_or(name, |sidecar| &sidecar.partner);
-        let meant = spec.services.get_mut(name).filter(|_| only.is_none_or(|only| only == owner));
-        if let Some(service) = meant.filter(|service| service.mode.slots() == Some(0)) {
-            service.mode = old.mode;
-        }
+    for (name, service) in &mut spec.services {
+        let owner = service.container.sidecar.as_ref().map_or(name, |sidecar| &sidecar.partner);
+        let count = stack.count_before_scaling(u64::MAX, owner).filter(|_| only.is_none_or(|only| only == owner));
+        service.mode = count.and_then(|count| service.mode.with_slots(count)).unwrap_or(service.mode);
     }
     spec
 }

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use stack_model::node::PROTOCOL_0_4;
-use stack_model::release::{ReleaseOutcome, RolloutAction};
+use stack_model::release::{ReleaseKind, ReleaseOutcome, RolloutAction};
 use stack_model::{FileKind, ServiceName, ServiceSpec, StackName, StackSpec};
 
 use self::candidates::{History, Released};
@@ -74,6 +74,25 @@ impl Stack {
     pub fn rollback_limit(&self) -> Option<u64> {
         let follows_restore = |version: &&Version| version.release.as_ref().is_some_and(|one| one.follows_restore);
         self.versions.iter().rfind(follows_restore).map(|version| version.revision)
+    }
+
+    /// The count that a service had before it was scaled to 0, if a version has merely inherited that 0.
+    #[must_use]
+    pub fn count_before_scaling(&self, revision: u64, name: &ServiceName) -> Option<u32> {
+        let (mut newest, mut is_inherited) = (revision, false);
+        for version in self.versions.iter().rev() {
+            if version.revision > newest {
+                continue;
+            }
+            let count = version.spec.as_ref().unwrap_or(&self.spec).services.get(name)?.mode.slots()?;
+            let release = version.release.as_ref();
+            if count > 0 || release.is_some_and(|one| one.kind == ReleaseKind::Deploy && one.services.contains(name)) {
+                return (is_inherited && count > 0).then_some(count);
+            }
+            let restored = release.and_then(|release| release.target);
+            (newest, is_inherited) = (restored.unwrap_or(newest), version.scaled || restored.is_some());
+        }
+        None
     }
 }
 
@@ -173,11 +192,13 @@ fn replicas(stack: &Stack, history: &History<'_>, target: &Released<'_>) -> BTre
             |new: &&ServiceSpec| latest.spec.services.get(name).is_some_and(|released| released.mode != new.mode);
         let positive = |service: &ServiceSpec| service.mode.slots().filter(|count| *count > 0);
         let present = stack.spec.services.get(name).filter(is_scaled).filter(fits).and_then(positive);
-        // A release has ended that maintenance window. Only its abort returns to it.
-        let has_returned =
-            history.scope != Scope::Latest && latest.spec.services.get(name).and_then(positive).is_some();
+        // A release or a scaling has ended that maintenance window. Only an abort returns to it.
+        let has_replicas = |spec: &StackSpec| spec.services.get(name).and_then(positive).is_some();
+        let has_returned = history.scope != Scope::Latest && (has_replicas(latest.spec) || has_replicas(&stack.spec));
         let former = || scaled?.services.get(name)?.mode.slots().filter(|count| *count > 0 || !has_returned);
-        let count = present.or_else(former)?;
+        let count = present
+            .or_else(former)
+            .or_else(|| stack.count_before_scaling(target.revision, name).filter(|_| has_returned))?;
         (old.mode.slots()? != count).then(|| (name.clone(), count))
     };
     target.spec.services.iter().filter_map(count).collect()

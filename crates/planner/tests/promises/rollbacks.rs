@@ -652,3 +652,32 @@ fn undoing_a_failed_migration_again_and_again_never_starts_the_version_that_wait
     migrate(&mut cluster, with_migration(2, |web| web), Phase::Complete);
     assert_eq!(running(&mut cluster), ["web:2"; 2]);
 }
+
+#[test]
+fn a_rollback_does_not_return_to_a_scaling_to_0_that_a_release_has_inherited() {
+    let version = |web, count, api| stack("app", [("web", service(web).replicas(count)), ("api", service(api))]);
+    for step in ["abort", "other service", "edit", "declared"] {
+        let mut cluster = deployed(1, version("web:1", 2, "api:1"));
+        cluster.scale("app/web", 0);
+        cluster.settle_over_time();
+        let edit = ReleaseOptions { kind: ReleaseKind::Edit, ..Default::default() };
+        match step {
+            "abort" => {
+                cluster.deploy(version("web:bad", 2, "api:1"));
+                control(&mut cluster, RolloutAction::Abort).unwrap();
+            }
+            "other service" => {
+                _ = release(&mut cluster, version("web:1", 0, "api:2"), Some("api"), Default::default()).unwrap()
+            }
+            "edit" => _ = release(&mut cluster, version("web:2", 0, "api:1"), Some("web"), edit).unwrap(),
+            _ => _ = cluster.deploy(version("web:2", 0, "api:1")),
+        }
+        assert!(running(&mut cluster).is_empty(), "{step}");
+        let expected = (step != "declared").then_some(2);
+        assert_eq!(app(&cluster).count_before_scaling(u64::MAX, &key("app/web").service), expected, "{step}");
+        cluster.deploy(version("web:3", 2, "api:3"));
+        cluster.settle_over_time();
+        assert!(roll_back(&mut cluster, Scope::Stack));
+        assert_eq!(running(&mut cluster).len(), expected.unwrap_or(0) as usize, "{step}");
+    }
+}
