@@ -284,6 +284,7 @@ fn no_command_returns_to_the_backup_while_a_host_may_run_a_newer_version() {
         let is_rejected = !output.status.success() && text(&output).contains("newer than the restored backup on node2");
         assert!(is_rejected, "{command}: {}", text(&output));
     }
+    assert!(text(&cluster.stack(&["deploy", "--atomic", &failing])).contains("without `--atomic`"));
     assert!(!must(&cluster, &["status"]).contains("stack rollback"));
     cluster.dev(&["restart", "node2"]);
     wait_for_text(&cluster, &["status"], "shop/db runs a version that the restored backup lacks");

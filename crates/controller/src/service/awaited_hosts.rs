@@ -16,7 +16,7 @@ pub(super) fn check(state: &State, command: &Command) -> Result<(), Failure> {
     }
     match command {
         // The user has named the version, or `history::rollback` has checked its choice.
-        Command::Release { options: ReleaseOptions { kind: ReleaseKind::Deploy, .. }, .. }
+        Command::Release { options: ReleaseOptions { kind: ReleaseKind::Deploy, atomic: false, .. }, .. }
         | Command::Release { options: ReleaseOptions { target: Some(_), .. }, .. } => Ok(()),
         Command::Release { spec, services, .. } => {
             check_stack(state, &spec.name, |name| services.as_ref().is_none_or(|names| names.contains(name)))
@@ -102,6 +102,7 @@ fn check_services<'a>(state: &State, keys: impl IntoIterator<Item = &'a ServiceK
         return Ok(());
     };
     let message = format!("`{key}` may run in a version that is newer than the restored backup on {hosts}");
-    Err(Failure::new(ErrorCode::Conflict, message)
-        .with_hint("wait for those hosts, or `stack deploy` the files of the version that you want"))
+    Err(Failure::new(ErrorCode::Conflict, message).with_hint(
+        "wait for those hosts, or `stack deploy` the files of the version that you want, without `--atomic`",
+    ))
 }
