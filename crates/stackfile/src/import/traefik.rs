@@ -141,7 +141,7 @@ impl<'a> Configuration<'a> {
         };
         let variable =
             |(name, value): (String, String)| Some((name.strip_prefix("TRAEFIK_")?.replace('_', "."), value));
-        let flags = service.items("command").map(text).filter_map(flag);
+        let flags = service.items("entrypoint").chain(service.items("command")).map(text).filter_map(flag);
         let mut has_files = service
             .items("volumes")
             .chain(service.items("configs"))
@@ -226,9 +226,16 @@ impl<'a> Configuration<'a> {
         }
 
         let is_used = |name: &str| protocol == "http" && (entry_points.is_empty() || entry_points.contains(&name));
-        let inherited =
-            self.entry_points.iter().filter(|(key, _)| key.strip_suffix(".http.middlewares").is_some_and(is_used));
-        for list in inherited.map(|(_, list)| list.as_str()).chain([get("middlewares")]) {
+        let inherited = |setting: &'static str| {
+            let all = self.entry_points.iter();
+            all.filter(move |(key, _)| key.split_once(setting).is_some_and(|(name, _)| is_used(name)))
+                .map(|(_, value)| value.as_str())
+        };
+        // They may require a client certificate.
+        route
+            .gaps
+            .extend(inherited(".http.tls.options").map(|name| format!("the TLS options `{name}` of its entry point")));
+        for list in inherited(".http.middlewares").chain([get("middlewares")]) {
             middlewares::apply_all(self, protocol, list, &mut route);
         }
         let has_label = |constraint: &str| {

@@ -39,6 +39,8 @@ fn no_route_is_more_open_than_in_traefik() {
         ("routers.b.rule=Host(`a.test`) && PathPrefix(`/x`);routers.open.priority=99", "", "the priority"),
         ("", "command: [--providers.docker.exposedByDefault=false]", "found no routes"),
         ("", "command: ['--providers.docker.constraints=Label(`public`, `yes`)']", "may exclude it"),
+        ("", "command: [--entrypoints.websecure.http.tls.options=mtls@file]", "TLS options `mtls@file`"),
+        ("", "entrypoint: [traefik, '--entrypoints.web.http.middlewares[0]=sso@file']", "sso@file"),
         ("", "ports: ['127.0.0.1:80:80']", "listens only on 127.0.0.1"),
     ] {
         let output = file(labels, keys);
