@@ -208,14 +208,19 @@ async fn forward(
     let accepts_gzip = route.config.options.compress.then(|| compression::is_accepted(&request));
     let session =
         route.config.sticky.then(|| headers::cookie(&request.headers, &route.upstream.cookie).map(str::to_owned));
+    // It is hop-by-hop, and the login is that hop.
+    let credentials =
+        route.options.needs_login().then(|| request.headers.remove(header::PROXY_AUTHORIZATION)).flatten();
     headers::prepare(&mut request.headers, &target.authority, &exchange.client.address_value, target.origin);
     options::remove_identity(route, &mut request.headers);
     let mut cookies = Vec::new();
     if route.options.needs_login() {
+        request.headers.extend(credentials.map(|value| (header::PROXY_AUTHORIZATION, value)));
         match Box::pin(options::authenticate(&target, &mut request, &exchange.client)).await? {
             Verdict::Admit { set_cookies } => cookies = set_cookies,
             Verdict::Deny(response) => return Ok(*response),
         }
+        request.headers.remove(header::PROXY_AUTHORIZATION);
     }
     let adapt = (!route.options.older.is_empty()).then(|| {
         let (head, protocol) = (Box::new(request.clone()), protocol.clone());

@@ -15,7 +15,11 @@ async fn only_the_authentication_service_admits_and_names_a_client() {
         let seen = ["method", "proto", "host", "uri"]
             .map(|name| headers[format!("x-forwarded-{name}")].to_str().unwrap())
             .join(" ");
-        let status = if headers.contains_key("cookie") { StatusCode::OK } else { StatusCode::UNAUTHORIZED };
+        let status = if ["cookie", "proxy-authorization"].iter().any(|name| headers.contains_key(*name)) {
+            StatusCode::OK
+        } else {
+            StatusCode::UNAUTHORIZED
+        };
         (status, [("remote-user", "ann"), ("x-private", "1"), ("set-cookie", "fresh=1")], seen)
     };
     let (backend, requests) = echo("web").await;
@@ -41,10 +45,12 @@ async fn only_the_authentication_service_admits_and_names_a_client() {
         "{response}"
     );
     assert!(!response.contains("root") && !response.contains("x-private"), "{response}");
+    let response = proxy.send("GET /", "Proxy-Authorization: Basic secret\r\n").await;
+    assert!(status(&response) == "200" && !response.contains("secret"), "{response}");
 
     proxy.backends.ready.remove(&upstream);
     proxy.update().await;
-    assert_eq!((status(&proxy.send("GET /", "Cookie: s=1\r\n").await), requests.load(Ordering::SeqCst)), ("503", 1));
+    assert_eq!((status(&proxy.send("GET /", "Cookie: s=1\r\n").await), requests.load(Ordering::SeqCst)), ("503", 2));
 }
 
 #[tokio::test]
