@@ -32,6 +32,7 @@ use stack_model::{AssignedNetwork, Node, NodeId, Readiness, ServiceKey, StackNam
 pub(crate) use self::index::NetworkIndex;
 use self::publishing::{former_ports, published};
 use self::quarantine::Quarantine;
+pub(crate) use self::quarantine::RetiredNetwork;
 use self::subnets::Demand;
 pub use self::subnets::address_pools;
 use crate::networks::standalone::StandaloneContainer;
@@ -413,6 +414,7 @@ fn put(
     if (spec.ipv6 || spec.without_ipv4) && !has(&subnets, true) {
         subnets.push(unique_local(state, vni).into());
     }
+    let quarantine = quarantine::inherited(state, networks.get(name), subnets.first());
     let mut network = Network {
         id: state.revision,
         vni,
@@ -429,7 +431,7 @@ fn put(
         fixed: OrdMap::new(),
         last: 0,
         used: OrdSet::new(),
-        quarantine: Default::default(),
+        quarantine,
     };
     // Keep the network's services attached; it had no other members.
     if let Some(present) = networks.get(name) {
@@ -746,6 +748,7 @@ pub(crate) fn sweep(state: &mut State) {
 fn remove(state: &mut State, name: &str) {
     if let Some(network) = state.networks.remove(name) {
         state.last_vni = state.last_vni.max(network.vni);
+        quarantine::retire(state, Arc::unwrap_or_clone(network));
     }
 }
 

@@ -103,6 +103,8 @@ pub struct State {
     pub last_vni: u32,
     /// The hosts that keep addresses in quarantine, each with the revision that it must acknowledge.
     pub stale_hosts: OrdMap<NodeId, u64>,
+    /// The newest first.
+    pub(crate) retired_networks: imbl::Vector<crate::networks::RetiredNetwork>,
     /// When a backup was restored. Hosts then have [`RETURN`] to rejoin before they count as lost.
     pub restored_at: Option<Timestamp>,
     /// The results of recent proposals, for deduplication.

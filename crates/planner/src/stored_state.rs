@@ -98,6 +98,8 @@ pub(crate) struct StoredState {
     last_vni: u32,
     #[serde(default, skip_serializing_if = "OrdMap::is_empty")]
     stale_hosts: OrdMap<NodeId, u64>,
+    #[serde(default, skip_serializing_if = "imbl::Vector::is_empty")]
+    retired_networks: imbl::Vector<crate::networks::RetiredNetwork>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     restored_at: Option<Timestamp>,
     #[serde(default, skip_serializing_if = "Results::is_empty")]
@@ -147,6 +149,7 @@ impl TryFrom<StoredState> for State {
             alerts: stored.alerts,
             last_vni: stored.last_vni,
             stale_hosts: stored.stale_hosts,
+            retired_networks: stored.retired_networks,
             restored_at: stored.restored_at,
             answers: stored.answers,
             ..Self::default()
@@ -205,6 +208,7 @@ impl From<State> for StoredState {
             alerts: state.alerts,
             last_vni: state.last_vni,
             stale_hosts: state.stale_hosts,
+            retired_networks: state.retired_networks,
             restored_at: state.restored_at,
             answers: state.answers,
         }

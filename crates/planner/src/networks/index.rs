@@ -178,6 +178,13 @@ impl NetworkIndex {
         self.allocated.extend((last < end).then(|| (last + 1, end)));
     }
 
+    /// A copy that treats these subnets like routes of a host.
+    pub(super) fn avoiding<'a>(&self, subnets: impl IntoIterator<Item = &'a IpNet>) -> Self {
+        let mut index = self.clone();
+        index.routes.extend(ipv4(subnets).map(|subnet| (subnet, 1_u32)));
+        index
+    }
+
     /// The first subnet of the pools that overlaps no network and no route of a host.
     pub(super) fn free_subnet(&self, pools: &[Ipv4Net], length: u8) -> Option<Ipv4Net> {
         pools.iter().filter(|pool| pool.prefix_len() <= length).find_map(|pool| {

@@ -2,11 +2,12 @@
 //! knows go to no other service.
 
 use imbl::{OrdMap, OrdSet, Vector};
+use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use stack_model::node::PROTOCOL_0_4;
-use stack_model::{Milliseconds, NodeId, Readiness, ServiceKey, Timestamp};
+use stack_model::{Milliseconds, NodeId, Readiness, ServiceKey, Task, TaskId, Timestamp};
 
-use super::{Network, networks_of};
+use super::{Network, is_drained, networks_of};
 use crate::shared_map::sides;
 use crate::state::State;
 
@@ -21,7 +22,7 @@ pub struct Quarantine {
     pub hosts: OrdSet<NodeId>,
     /// The offsets that they may know, each with its service. Standalone containers have none.
     known: OrdMap<u32, Option<ServiceKey>>,
-    /// The offsets of tasks that have ended without a drain, which every host would have acknowledged.
+    /// The offsets of tasks that have ended without a drain that every host has acknowledged.
     recent: Vector<(Timestamp, u32, ServiceKey)>,
     /// An index: those of `known` that are unused.
     #[serde(skip)]
@@ -50,6 +51,31 @@ impl Quarantine {
             .copied()
             .filter(move |offset| self.known.get(offset).and_then(Option::as_ref) == Some(service))
     }
+}
+
+/// A removed network that a host may still know.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct RetiredNetwork {
+    pub(super) subnets: Vec<IpNet>,
+    removed_at: Timestamp,
+    quarantine: Quarantine,
+}
+
+pub(super) fn retire(state: &mut State, network: Network) {
+    if !network.quarantine.is_empty() {
+        let (subnets, removed_at) = (network.all_subnets().copied().collect(), state.time);
+        state.retired_networks.push_front(RetiredNetwork { subnets, removed_at, quarantine: network.quarantine });
+        state.retired_networks.truncate(MAX_RECENT.min(state.retired_networks.len()));
+    }
+}
+
+/// The quarantine of the network that has had this subnet.
+pub(super) fn inherited(state: &State, former: Option<&Network>, subnet: Option<&IpNet>) -> Quarantine {
+    let retired = state.retired_networks.iter().map(|old| (&old.subnets, &old.quarantine));
+    let mut all = former.map(|old| (&old.subnets, &old.quarantine)).into_iter().chain(retired);
+    let mut found = all.find(|(subnets, _)| subnets.first() == subnet).map(|(_, old)| old.clone()).unwrap_or_default();
+    found.reindex(&OrdSet::new());
+    found
 }
 
 impl Network {
@@ -81,14 +107,22 @@ pub(super) fn track(before: &State, state: &mut State) {
             _ => {}
         }
     }
+    let now = state.time;
+    state.retired_networks.retain(|old| !old.quarantine.hosts.is_empty() || now <= old.removed_at + MAX_DETECTION_TIME);
 }
 
 fn note_ended_tasks(before: &State, state: &mut State) {
     let changed = before.tasks.diff(&state.tasks).map(sides).filter_map(|(old, _)| old);
-    for (id, task) in changed.filter(|(_, task)| task.is_active()) {
+    let has_timed_out = |state: &State, id: &TaskId, task: &Task| {
+        task.draining.is_some()
+            && state.tasks.get(id).is_none_or(|now| now.draining.is_none())
+            && !is_drained(before, task)
+    };
+    let changed = changed.map(|(id, task)| (id, task, has_timed_out(state, id, task)));
+    for (id, task, has_timed_out) in changed.filter(|(_, task, late)| task.is_active() || *late).collect::<Vec<_>>() {
         for name in task.spec.networks.keys() {
             let Some(offset) = before.networks.get(name).and_then(|network| network.tasks.get(id)) else { continue };
-            if state.networks.get(name).is_some_and(|network| !network.tasks.contains_key(id))
+            if state.networks.get(name).is_some_and(|network| has_timed_out || !network.tasks.contains_key(id))
                 && let Some(network) = state.networks.get_mut(name)
             {
                 let recent = &mut network.quarantine.recent;
@@ -104,9 +138,21 @@ fn note_ended_tasks(before: &State, state: &mut State) {
 }
 
 fn begin(before: &State, state: &mut State, node: NodeId) {
-    for (name, old) in networks_of(before, node) {
-        let Some(Network { quarantine, used, .. }) = state.networks.get_mut(name) else { continue };
+    let now = state.time;
+    for RetiredNetwork { quarantine, .. } in
+        state.retired_networks.iter_mut().filter(|old| now <= old.removed_at + MAX_DETECTION_TIME)
+    {
         state.stale_hosts.insert(node, state.revision);
+        quarantine.hosts.insert(node);
+        quarantine.known.extend(quarantine.recent.iter().map(|(_, offset, service)| (*offset, Some(service.clone()))));
+    }
+    for (name, old) in networks_of(before, node) {
+        state.stale_hosts.insert(node, state.revision);
+        // The loss of its last task may have removed the network.
+        let mut removed = (!state.networks.contains_key(name)).then(|| Network { used: OrdSet::new(), ..old.clone() });
+        let Some(Network { quarantine, used, .. }) = removed.as_mut().or_else(|| state.networks.get_mut(name)) else {
+            continue;
+        };
         // Many hosts can go down in one entry.
         let is_recorded = quarantine.hosts.len() > old.quarantine.hosts.len();
         quarantine.hosts.insert(node);
@@ -119,11 +165,13 @@ fn begin(before: &State, state: &mut State, node: NodeId) {
         quarantine.known.extend(recent.map(|(_, offset, service)| (*offset, Some(service.clone()))).chain(tasks));
         quarantine.known.extend(old.standalone.values().map(|member| (member.number, None::<ServiceKey>)));
         quarantine.reindex(used);
+        removed.into_iter().for_each(|network| retire(state, network));
     }
 }
 
 fn end(state: &mut State, node: NodeId) {
     state.stale_hosts.remove(&node);
+    state.retired_networks.iter_mut().for_each(|old| _ = old.quarantine.hosts.remove(&node));
     let waiting = state.networks.iter().filter(|(_, network)| network.quarantine.hosts.contains(&node));
     for name in waiting.map(|(name, _)| name.clone()).collect::<Vec<_>>() {
         let Some(Network { quarantine, .. }) = state.networks.get_mut(&name) else { continue };

@@ -53,7 +53,9 @@ fn allocate(state: &State, index: &NetworkIndex, addresses: u32) -> Option<Ipv4N
     let shortest = MIN_PREFIX_LENGTH.min(subnet_size);
     let fits = |length: &u8| (1_u64 << (32 - length)) - 2 >= addresses.into();
     let length = (shortest..=subnet_size).rev().find(fits).unwrap_or(shortest);
-    (length..=subnet_size).find_map(|length| index.free_subnet(&pools, length))
+    let find = |index: &NetworkIndex| (length..=subnet_size).find_map(|length| index.free_subnet(&pools, length));
+    let retired = state.retired_networks.iter().flat_map(|old| &old.subnets);
+    (!state.retired_networks.is_empty()).then(|| find(&index.avoiding(retired))).flatten().or_else(|| find(index))
 }
 
 /// The subnet of a new network.

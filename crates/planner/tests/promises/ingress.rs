@@ -410,3 +410,39 @@ fn a_redirect_that_cannot_wait_for_its_certificate_is_found() {
     assert!(!is_premature("https://new.test/app", &[], &[]), "the old name has never worked");
     assert!(!is_premature("https://elsewhere.test/app", &[], &["old.test"]));
 }
+
+#[test]
+fn a_removed_network_passes_no_address_on_while_a_host_may_know_it() {
+    for (is_explicit, is_detected) in [(false, true), (false, false), (true, true), (true, false)] {
+        let app = |name: &str| {
+            let mut spec = routed(name, "1", &format!("{name}.test"), 80);
+            let web = spec.services.values_mut().next().unwrap();
+            web.placement.constraints.push("node.hostname != node-2".parse().unwrap());
+            let subnets = Vec::from_iter(is_explicit.then(|| "192.0.2.0/24".parse().unwrap()));
+            spec.networks.entry("default".to_owned()).or_default().subnets = subnets;
+            spec
+        };
+        let addresses = |cluster: &Cluster, key| -> Vec<_> {
+            cluster.active(key).iter().flat_map(|task| task.addresses.values().flatten().copied()).collect()
+        };
+        let mut cluster = deployed(2, app("app"));
+        let (known, subnets) = (addresses(&cluster, "app/web"), cluster.state.networks["app_default"].subnets.clone());
+        if is_detected {
+            cluster.set_readiness(2, Readiness::Down);
+        }
+        cluster.must(Command::RemoveStack { stack: stack_name("app") });
+        // No host acknowledges the drain.
+        cluster.decide();
+        cluster.pass(60_000);
+        cluster.decide();
+        cluster.settle_over_time();
+        assert!(cluster.state.networks.is_empty());
+        cluster.set_readiness(2, Readiness::Down);
+        cluster.pass(3_600_000);
+        cluster.deploy(app("other"));
+        cluster.settle_over_time();
+        let new = addresses(&cluster, "other/web");
+        assert!(new.len() == 2 && new.iter().all(|one| !known.contains(one)), "{is_explicit} {is_detected} {new:?}");
+        assert_eq!(cluster.state.networks["other_default"].subnets == subnets, is_explicit);
+    }
+}
