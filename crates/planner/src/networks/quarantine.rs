@@ -38,6 +38,13 @@ impl Quarantine {
         self.reserved = self.known.keys().filter(|offset| !used.contains(*offset)).copied().collect();
     }
 
+    fn forget(&mut self, node: NodeId) {
+        self.hosts.remove(&node);
+        if self.hosts.is_empty() {
+            (self.known, self.reserved) = Default::default();
+        }
+    }
+
     pub(super) fn release(&mut self, offset: u32) {
         if self.known.contains_key(&offset) {
             self.reserved.insert(offset);
@@ -64,7 +71,8 @@ pub struct RetiredNetwork {
 pub(super) fn retire(state: &mut State, network: Network) {
     if !network.quarantine.is_empty() {
         let (subnets, removed_at) = (network.all_subnets().copied().collect(), state.time);
-        state.retired_networks.push_front(RetiredNetwork { subnets, removed_at, quarantine: network.quarantine });
+        let quarantine = Quarantine { reserved: OrdSet::new(), ..network.quarantine };
+        state.retired_networks.push_front(RetiredNetwork { subnets, removed_at, quarantine });
         state.retired_networks.truncate(MAX_RECENT.min(state.retired_networks.len()));
     }
 }
@@ -171,13 +179,14 @@ fn begin(before: &State, state: &mut State, node: NodeId) {
 
 fn end(state: &mut State, node: NodeId) {
     state.stale_hosts.remove(&node);
-    state.retired_networks.iter_mut().for_each(|old| _ = old.quarantine.hosts.remove(&node));
+    for RetiredNetwork { quarantine, .. } in state.retired_networks.iter_mut() {
+        quarantine.forget(node);
+    }
     let waiting = state.networks.iter().filter(|(_, network)| network.quarantine.hosts.contains(&node));
     for name in waiting.map(|(name, _)| name.clone()).collect::<Vec<_>>() {
         let Some(Network { quarantine, .. }) = state.networks.get_mut(&name) else { continue };
-        quarantine.hosts.remove(&node);
+        quarantine.forget(node);
         if quarantine.hosts.is_empty() {
-            (quarantine.known, quarantine.reserved) = Default::default();
             // A host or a VIP may have found no address.
             let is_waiting =
                 |(_, service): &(&ServiceKey, &crate::Service)| service.task_spec.networks.contains_key(&name);
