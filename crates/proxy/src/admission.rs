@@ -3,7 +3,9 @@
 
 use std::sync::Arc;
 
+use crate::forward::REROUTED;
 use crate::headers::Origin;
+use crate::responses::Rejection;
 use crate::table::{Route, Table};
 use crate::upstream::Backend;
 use crate::{Shared, options};
@@ -25,13 +27,29 @@ impl Admission<'_> {
         }
         // The backends of an update appear before its table.
         drop(self.shared.updating.lock());
-        self.current()
-            .is_some_and(|route| route.upstream.members().iter().any(|member| member.address == backend.address))
+        let current = self.current().filter(|route| route.forwards_like(self.route));
+        current.is_some_and(|route| route.upstream.members().iter().any(|member| member.address == backend.address))
     }
 
     /// Whether it is useless to wait for a backend.
     pub fn is_revoked(&self) -> bool {
-        self.shared.table.load().epoch != self.epoch && self.current().is_none()
+        let table = self.shared.table.load();
+        let is_reachable = |route: Arc<Route>| {
+            route.forwards_like(self.route)
+                && (Arc::ptr_eq(&route.upstream, &self.route.upstream) || self.route.successor(&table).is_some())
+        };
+        table.epoch != self.epoch && !self.current().is_some_and(is_reachable)
+    }
+
+    /// The other route that the request would take now, with the epoch of its table.
+    pub fn replacement(&self) -> Result<Option<(u64, Arc<Route>)>, Rejection> {
+        drop(self.shared.updating.lock());
+        let epoch = self.shared.table.load().epoch;
+        if epoch == self.epoch {
+            return Ok(None);
+        }
+        let route = self.current().filter(|route| route.config.redirect.is_none()).ok_or(REROUTED)?;
+        Ok((!std::ptr::eq(&*route, self.route)).then_some((epoch, route)))
     }
 
     /// The route that the request would take now, if that would admit it as it is.

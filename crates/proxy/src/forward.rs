@@ -13,6 +13,7 @@ use tokio::net::TcpStream;
 use crate::admission::Admission;
 use crate::body::{Progress, RequestBody};
 use crate::responses::Rejection;
+use crate::table::Route;
 use crate::transport::{self, Sender, Transport};
 use crate::upstream::{Affinity, Backend, Lease, Upstream};
 use crate::{milliseconds, now};
@@ -27,7 +28,7 @@ const MAX_HELD: usize = 2_000;
 const MAX_REPEATS: usize = 2;
 
 const NO_BACKEND: Rejection = Rejection(StatusCode::SERVICE_UNAVAILABLE, "the service has no ready task");
-const REROUTED: Rejection = Rejection(StatusCode::SERVICE_UNAVAILABLE, "the route has changed; try again");
+pub const REROUTED: Rejection = Rejection(StatusCode::SERVICE_UNAVAILABLE, "the route has changed; try again");
 const REFUSED: Rejection = Rejection(StatusCode::BAD_GATEWAY, "no task accepts connections on the port of this route");
 const NO_TLS: Rejection = Rejection(StatusCode::BAD_GATEWAY, "the TLS handshake with the task failed");
 const BROKEN: Rejection = Rejection(StatusCode::BAD_GATEWAY, "the task sent no valid response");
@@ -127,6 +128,19 @@ impl Forward<'_, '_> {
         }
     }
 
+    /// Holds a request that is still as the client has sent it, until the upstream has a backend or the route is replaced.
+    pub async fn wait_for_backend(&self, started: u64) -> Result<Option<(u64, Arc<Route>)>, Rejection> {
+        loop {
+            // In this order, because the backends of an update appear before its table.
+            let has_backend = self.upstream.backends() > 0;
+            let replacement = self.admission.as_ref().map_or(Ok(None), Admission::replacement)?;
+            if has_backend || replacement.is_some() {
+                return Ok(replacement);
+            }
+            self.pause(self.upstream, started, NO_BACKEND).await?;
+        }
+    }
+
     /// The connection of a TCP route.
     pub async fn connect(&self, started: u64) -> Result<(TcpStream, Lease), Rejection> {
         let mut tried = Vec::new();
@@ -153,11 +167,15 @@ impl Forward<'_, '_> {
         self.admission.as_ref().is_none_or(|admission| admission.covers(backend)).then_some(()).ok_or(REROUTED)
     }
 
-    /// Waits a moment for a backend. Fails once the upstream has been unavailable for too long, so that a broken service fails fast.
     async fn hold(&self, upstream: &Upstream, started: u64, reason: Rejection) -> Result<(), Rejection> {
         if self.admission.as_ref().is_some_and(Admission::is_revoked) {
             return Err(REROUTED);
         }
+        self.pause(upstream, started, reason).await
+    }
+
+    /// Waits a moment for a backend. Fails once the upstream has been unavailable for too long, so that a broken service fails fast.
+    async fn pause(&self, upstream: &Upstream, started: u64, reason: Rejection) -> Result<(), Rejection> {
         let now = now();
         let since = upstream.unavailable_since.compare_exchange(0, now, Relaxed, Relaxed).err().unwrap_or(now);
         let is_full = upstream.held.fetch_add(1, Relaxed) >= MAX_HELD;

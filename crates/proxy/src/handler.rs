@@ -202,6 +202,7 @@ async fn forward(
     mut body: RequestBody,
 ) -> Result<Response<Content>, Rejection> {
     let (route, worker, shared) = (&*target.route, exchange.client.worker, exchange.client.shared);
+    let original = (route.upstream.backends() == 0).then(|| Box::new(request.clone()));
     route.config.options.max_body_bytes.map_or(Ok(()), |bytes| body.limit(bytes))?;
     let (is_grpc, protocol) = (headers::is_grpc(&request), headers::upgrade(&request));
     let upgrade = protocol.as_ref().and_then(|_| request.extensions.remove::<OnUpgrade>());
@@ -245,6 +246,12 @@ async fn forward(
         hold: route.config.hold,
         timeout: (!is_grpc).then_some(route.config.timeout),
     };
+    if let Some(original) = original
+        && let Some((epoch, route)) = Box::pin(forward.wait_for_backend(exchange.started)).await?
+    {
+        let target = Target { epoch, route, authority: target.authority.clone(), origin: target.origin };
+        return forward_again(exchange, target, *original, body).await;
+    }
     let (mut response, lease) =
         forward.send(backend_request(request, body, route, protocol)?, exchange.started).await?;
 
@@ -275,6 +282,17 @@ async fn forward(
         Some(is_accepted) => compression::apply(response, is_accepted),
         None => response.map(Content::Backend),
     })
+}
+
+/// A held request whose route was replaced starts over, because the new tasks may expect another path or other headers.
+fn forward_again(
+    exchange: &mut Exchange,
+    target: Target,
+    request: Parts,
+    body: RequestBody,
+) -> Pin<Box<dyn Future<Output = Result<Response<Content>, Rejection>> + Send + '_>> {
+    exchange.route = Some(Arc::clone(&target.route));
+    Box::pin(forward(exchange, target, request, body))
 }
 
 fn is_event_stream(headers: &HeaderMap) -> bool {

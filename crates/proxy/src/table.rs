@@ -104,6 +104,16 @@ impl Route {
         (!std::ptr::eq(self, &**current) && rules(self) == rules(current)).then(|| Arc::clone(current))
     }
 
+    /// Whether both make the same request for a task from that of a client.
+    pub fn forwards_like(&self, other: &Self) -> bool {
+        let [own, others] = [self, other].map(|route| {
+            let options = &route.config.options;
+            let prefix = route.config.strip_path.then(|| route.prefix());
+            (prefix, &options.rewrites, &options.request_headers, &options.identity_headers, &options.transport)
+        });
+        own == others
+    }
+
     /// Whether a request for `other` that takes this route instead bypasses nothing.
     fn stands_for(&self, other: &Self) -> bool {
         std::ptr::eq(self, other) || (self.config == other.config && !self.config.strip_path)

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use stack_proxy::protocol::HEALTH_PATH;
+use stack_proxy::protocol::{ForwardAuth, HEALTH_PATH};
 use tokio::io::AsyncWriteExt as _;
 
 use crate::harness::{DEADLINE, Proxy, echo, listen, read_until, status, wait};
@@ -71,12 +71,13 @@ async fn requests_are_held_for_a_bounded_time_while_no_task_is_ready() {
 
 #[tokio::test]
 async fn a_held_request_reaches_no_task_that_came_with_other_rules() {
-    let changes: [fn(&mut Proxy); 5] = [
+    let changes: [fn(&mut Proxy); 6] = [
         |proxy| (proxy.routes.hosts, proxy.backends) = Default::default(),
         |proxy| proxy.route("/").allow = vec!["192.0.2.0/24".parse().unwrap()],
         |proxy| proxy.route("/admin").users = Some(Default::default()),
         |proxy| "other".clone_into(&mut proxy.route("/admin").upstream),
         |proxy| drop(proxy.routes.hosts.remove("plain.test")),
+        |proxy| proxy.route("/admin").strip_path = true,
     ];
     for change in changes {
         let (listener, address) = listen().await;
@@ -92,6 +93,33 @@ async fn a_held_request_reaches_no_task_that_came_with_other_rules() {
         proxy.update().await;
         let response = held.await.unwrap();
         assert!(response.contains("the route has changed"), "{response}");
+    }
+}
+
+#[tokio::test]
+async fn a_held_request_takes_the_form_of_the_route_that_gets_it() {
+    for is_renamed in [false, true] {
+        let ((login, address), web) = (listen().await, echo("web").await.0);
+        let mut proxy = Proxy::start(&[]).await;
+        let auth = ForwardAuth { upstream: proxy.upstream(address), path: "/".to_owned(), ..ForwardAuth::default() };
+        let route = proxy.route("/api");
+        (route.hold, route.strip_path, route.options.forward_auth) = (DEADLINE, true, Some(auth));
+        proxy.update().await;
+        let held = tokio::spawn(proxy.send("POST /api/admin", BODY));
+        // The check shows that the request has taken the old route.
+        let mut check = login.accept().await.unwrap().0;
+        read_until(&mut check, "\r\n\r\n").await;
+        check.write_all(OK).await.unwrap();
+        if is_renamed {
+            proxy.route("/api").upstream = proxy.upstream(web);
+        } else {
+            proxy.set_backends(&[web]);
+        }
+        let route = proxy.route("/api");
+        (route.strip_path, route.options.forward_auth) = (false, None);
+        proxy.update().await;
+        let response = held.await.unwrap();
+        assert!(response.contains("web POST /api/admin") && response.contains("\n2 bytes"), "{response}");
     }
 }
 
