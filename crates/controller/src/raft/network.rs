@@ -39,6 +39,8 @@ pub const TRANSFER: &str = "/raft/transfer";
 pub const GREET: &str = "/raft/greet";
 /// The header that carries the sender's vote with a snapshot.
 pub const VOTE_HEADER: &str = "x-stack-vote";
+/// The header with the Raft id of the receiver. Earlier releases do not send it.
+pub const TARGET_HEADER: &str = "x-stack-raft-target";
 
 /// The timeout for a member to make entries durable.
 const ENTRIES_TIMEOUT: Duration = Duration::from_secs(1);
@@ -190,6 +192,7 @@ impl Connection {
     ) -> Result<Bytes, MeshError> {
         let node = self.member.node;
         headers.extend(self.network.greeter.greeting());
+        headers.insert(TARGET_HEADER, self.target.into());
         let target = (node, address);
         let response = self.network.mesh.send_at_once(target, http::Method::POST, path, headers, body, timeout).await?;
         let status = response.status();

@@ -6,8 +6,9 @@ use std::sync::Arc;
 
 use axum::Router;
 use axum::body::Body;
-use axum::extract::{DefaultBodyLimit, State};
-use axum::http::HeaderMap;
+use axum::extract::{DefaultBodyLimit, Request, State};
+use axum::http::{HeaderMap, HeaderValue};
+use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use openraft::async_runtime::WatchReceiver as _;
@@ -18,7 +19,7 @@ use stack_api::{ErrorBody, ErrorCode};
 use stack_routing::post;
 
 use super::messages::{AppendResponse, VoteMessage};
-use super::types::{Snapshot, Types, Vote};
+use super::types::{RaftId, Snapshot, Types, Vote};
 use super::{Raft, network, snapshot, wire};
 
 /// The size limit of an append request. Senders split requests at less than half of this, unless a single entry is
@@ -32,16 +33,28 @@ struct Served {
 }
 
 /// The Raft routes for this controller. Received snapshots are written to `snapshots`.
-pub fn router(raft: Raft, snapshots: PathBuf) -> Router {
+pub fn router(raft: Raft, id: RaftId, snapshots: PathBuf) -> Router {
     Router::new()
         .route(network::APPEND, post(append))
         .route(network::VOTE, post(vote))
         .route(network::PRE_VOTE, post(pre_vote))
         .route(network::SNAPSHOT, post(install))
         .route(network::TRANSFER, post(transfer))
+        .route_layer(middleware::from_fn_with_state(id, require_target))
         .route(network::GREET, post(async || {}))
         .layer(DefaultBodyLimit::max(MAX_APPEND))
         .with_state(Served { raft, snapshots: Arc::new(snapshots) })
+}
+
+/// A host that joins again has a new Raft id. Until its daemon restarts, the former controller would acknowledge entries for that
+/// id, and the leader would give a vote to one with an empty log.
+async fn require_target(State(id): State<RaftId>, request: Request, next: Next) -> Response {
+    match request.headers().get(network::TARGET_HEADER) {
+        Some(target) if *target != HeaderValue::from(id) => {
+            reject(ErrorCode::Unavailable, "the request is for another controller of this host")
+        }
+        Some(_) | None => next.run(request).await,
+    }
 }
 
 fn reject(code: ErrorCode, reason: impl std::fmt::Display) -> Response {

@@ -407,7 +407,7 @@ impl Store {
     /// The routes for Raft requests from other controllers.
     pub fn raft_router(&self) -> axum::Router {
         let neighbours = Arc::clone(&self.inner.neighbours);
-        raft::server::router(self.inner.raft.clone(), self.inner.snapshots.clone())
+        raft::server::router(self.inner.raft.clone(), self.inner.raft_id, self.inner.snapshots.clone())
             .layer(axum::middleware::from_fn_with_state(neighbours, neighbours::greet))
     }
 

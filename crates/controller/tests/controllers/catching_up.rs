@@ -161,3 +161,16 @@ async fn a_controller_that_missed_its_removal_is_rejected() {
     }
     replicate(&hosts, "after").await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_controller_acknowledges_nothing_for_another_raft_id_of_its_host() {
+    let host = Host::first(tuning()).await;
+    let store = host.controller().store();
+    // The empty body is invalid, which only the right controller gets to see.
+    for (target, expected) in [(store.raft_id(), 400), (store.raft_id() ^ 1, 503)] {
+        let request = axum::http::Request::post("/raft/append").header("x-stack-raft-target", target);
+        let response =
+            tower::ServiceExt::oneshot(store.raft_router(), request.body(axum::body::Body::empty()).unwrap());
+        assert_eq!(response.await.unwrap().status(), expected);
+    }
+}
