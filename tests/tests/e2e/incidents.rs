@@ -395,3 +395,20 @@ fn a_service_is_down_while_its_only_replica_starts() {
     wait_for_status(&cluster, "no problems");
     cluster.down();
 }
+
+#[test]
+fn an_atomic_deploy_names_the_migration_that_its_rollback_stops() {
+    let cluster = cluster(1, 1, &[]);
+    let file = |web: &str, api: &str| {
+        let common = "image: 'busybox:test', stop_grace_period: 0s";
+        let services = format!(
+            "web: {{{common}, command: [sleep, '9999'], {web}}}, api: {{{common}, command: [sh, -c, '{api}']}}"
+        );
+        cluster.file("app.yml", &format!("name: shop\nservices: {{{services}}}"))
+    };
+    cluster.stack_ok(&["deploy", &file("", "sleep 9999")]);
+    let output =
+        cluster.stack(&["deploy", "--atomic", &file("pre_start: [{command: [sleep, '9999']}]", "sleep 1; exit 3")]);
+    assert!(text(&output).contains("the rollback stops the job shop/web-pre-start-1"), "{}", text(&output));
+    cluster.down();
+}

@@ -56,6 +56,7 @@ pub mod restart;
 pub mod rollout;
 mod route_report;
 mod run;
+mod running_jobs;
 mod shipping;
 pub mod status;
 mod stop;

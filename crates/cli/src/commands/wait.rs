@@ -11,6 +11,7 @@ use stack_model::release::ReleaseOutcome;
 use stack_model::{Milliseconds, ServiceKey, ServiceName};
 
 use crate::commands::logs::read_lines;
+use crate::commands::running_jobs::RunningJobs;
 use crate::failure::{ExitCode, Failure};
 use crate::output;
 use crate::progress::{self, Outcome, Progress};
@@ -161,8 +162,9 @@ pub async fn wait_for(client: &Client, stack: &str, goal: Goal<'_>, timeout: Tim
 async fn wait_for_release(mut follower: Follower<'_>, mut status: StackStatus, revision: u64) -> Result<(), Failure> {
     let (client, stack) = (follower.client, follower.stack);
     let mut progress = Progress::new(output::is_progress_on_terminal());
-    let (mut has_hinted, mut has_shown_logs) = (false, false);
+    let (mut has_hinted, mut has_shown_logs, mut jobs) = (false, false, RunningJobs::default());
     loop {
+        jobs.observe(&status);
         let find = |revision: u64| status.releases.iter().find(|release| release.revision == revision);
         let Some(release) = find(revision) else {
             let failure = Failure::new(
@@ -189,6 +191,9 @@ async fn wait_for_release(mut follower: Follower<'_>, mut status: StackStatus, r
             if let Some(task) = service.and_then(|service| progress::failing_task(&status.tasks, service)) {
                 show_last_lines(client, task).await;
             }
+        }
+        if successor.is_some() {
+            jobs.take_stopped(&status).iter().for_each(|warning| output::data_warning(warning));
         }
         let pending = successor.unwrap_or(release);
         if release.outcome == ReleaseOutcome::Succeeded {
