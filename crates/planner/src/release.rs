@@ -20,7 +20,7 @@ use crate::state::Stack;
 use crate::volumes::groups::BATCH_WINDOW;
 
 /// How long tasks must be ready before their release succeeds, unless the client chooses a time.
-const DEFAULT_MIN_READY: Milliseconds = Milliseconds::from_seconds(2);
+pub const DEFAULT_MIN_READY: Milliseconds = Milliseconds::from_seconds(2);
 
 /// The settings of a new release.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -9,11 +9,12 @@ use stack_api::changes::{EditStackRequest, ServicesRequest};
 use stack_api::views::{Written, WrittenWithWarnings};
 use stack_model::node::{PROTOCOL_0_3, PROTOCOL_0_4};
 use stack_model::release::ReleaseKind;
+use stack_model::spec::Image;
 use stack_model::{Contents, RegistryCredential, ServiceKey, ServiceName, ServiceSpec, StackName, StackSpec, TaskId};
-use stack_planner::release::ReleaseOptions;
 use stack_planner::release::history::is_scaling;
+use stack_planner::release::{DEFAULT_MIN_READY, ReleaseOptions};
 use stack_planner::rollout::verdict;
-use stack_planner::{Applied, Change, Command, Plan, Rejected, State};
+use stack_planner::{Applied, Change, Command, Plan, Rejected, Stack, State};
 
 use super::stacks::{harden, same_name};
 use super::{Context, Deadline, Failure, cluster, data_warnings, images, preview, releases, written};
@@ -103,6 +104,11 @@ impl ServiceUpdate<'_> {
         ReleaseOptions {
             kind: if is_rollback { ReleaseKind::Rollback } else { ReleaseKind::Edit },
             force: force || (is_rerun && state.controllers_support(PROTOCOL_0_3)),
+            // The client reports success after `monitor`, and its next update would supersede the release.
+            min_ready: self
+                .service
+                .and_then(|name| spec.services.get(name))
+                .map(|one| one.update.monitor.min(DEFAULT_MIN_READY)),
             resume: true,
             batch: !self.is_rollback,
             other_client: state.controllers_support(PROTOCOL_0_4)
@@ -132,10 +138,21 @@ pub async fn update_service<E>(
         if let Some(stack) = stored.filter(|_| update.is_rollback) {
             super::restored_routes::keep_valid_certificates(&state, &stack.spec, &mut spec, context.store.time());
         }
+        let mut warnings = Vec::new();
         let deployed = update.service.and_then(|name| Some(&stored?.spec.services.get(name)?.container.image));
         let service = update.service.and_then(|name| spec.services.get_mut(name));
         if let Some(service) = service.filter(|service| force && deployed == Some(&service.container.image)) {
+            let pinned = service.container.image.clone();
             images::follow_local_tag(context, &state, service, update.deadline).await;
+            if stored.zip(update.service).and_then(|(stack, name)| undone_image(stack, name))
+                == Some(&service.container.image)
+            {
+                service.container.image = pinned;
+                warnings.push(
+                    "the tag names the image that a rollback has undone, so the service keeps its present one"
+                        .to_owned(),
+                );
+            }
         }
         let edit = Edit { options: update.options(&state, &spec, force), spec, service: update.service.cloned() };
         context.check(&state, &edit.clone().into_command(&state))?;
@@ -146,7 +163,7 @@ pub async fn update_service<E>(
             cluster::set_registry(context, registry.to_owned(), SetRegistryRequest { credential }).await?;
             continue;
         }
-        let mut warnings = data_warnings::of_stack(context, &state, (&edit.spec, &Contents::new()), None);
+        warnings.extend(data_warnings::of_stack(context, &state, (&edit.spec, &Contents::new()), None));
         warnings.extend(data_warnings::dropped_anonymous_mounts(&state, &edit.spec));
         if update.is_rollback {
             warnings.extend(super::restored_routes::warnings_for_docker(&state, &edit.spec));
@@ -162,6 +179,19 @@ pub async fn update_service<E>(
             return Ok(Ok(warnings));
         }
     }
+}
+
+/// The image that a service had before its present one, if a rollback has replaced it.
+fn undone_image<'a>(stack: &'a Stack, name: &ServiceName) -> Option<&'a Image> {
+    let image = |spec: &'a StackSpec| spec.services.get(name).map(|service| &service.container.image);
+    let mut changes = stack.versions.iter().rev().zip(stack.versions.iter().rev().skip(1));
+    let (later, former) = changes.find(|(_, former)| former.spec.as_deref().and_then(image) != image(&stack.spec))?;
+    image(
+        former
+            .spec
+            .as_deref()
+            .filter(|_| later.release.as_ref().is_some_and(|one| one.kind == ReleaseKind::Rollback))?,
+    )
 }
 
 /// Formats names for the audit log.

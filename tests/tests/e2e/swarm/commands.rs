@@ -276,3 +276,29 @@ fn a_release_that_has_succeeded_stays_and_a_paused_task_is_a_problem() {
     }
     cluster.down();
 }
+
+#[test]
+fn a_forced_update_takes_a_new_local_image_unless_a_rollback_has_undone_it() {
+    let cluster = cluster(1, 1, &[]);
+    let docker = Docker::on(&cluster, "node1");
+    let publish = |version: &str| {
+        docker.ok(&format!("run --name {version} busybox:test sh -c 'echo {version} >/version'"));
+        docker.ok(&format!("commit {version} site:latest"));
+    };
+    let forced = || {
+        docker.ok(&format!("{UPDATE} -d --force shop_web"));
+        cluster.stack_ok(&["rollout", "status", "shop", "--wait"]);
+        cluster.stack_ok(&["exec", "shop/web", "cat", "/version"])
+    };
+    let web = "image: site, command: [sleep, '9999'], stop_grace_period: 0s, deploy: {update_config: {monitor: 100ms}}";
+    let file = cluster.file("app.yml", &format!("name: shop\nservices: {{web: {{{web}}}}}"));
+    for version in ["good", "buggy"] {
+        publish(version);
+        cluster.stack_ok(&["deploy", &file, "--stable", "0s"]);
+    }
+    cluster.stack_ok(&["rollback", "shop"]);
+    assert_eq!(forced().trim(), "good");
+    publish("mended");
+    assert_eq!(forced().trim(), "mended");
+    cluster.down();
+}
