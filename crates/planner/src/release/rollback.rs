@@ -15,7 +15,7 @@ use stack_model::{FileKind, ServiceName, ServiceSpec, StackName, StackSpec};
 use self::candidates::{History, Released};
 use crate::command::Command;
 use crate::release::Release;
-use crate::release::history::{Version, definition, with_counts_of};
+use crate::release::history::{Version, definition, is_same_service, with_counts_of};
 use crate::release::overlay::Overlay;
 use crate::state::{Stack, State};
 
@@ -103,10 +103,37 @@ fn with_definitions(stack: &Stack) -> Stack {
     stack
 }
 
+/// Marks the definitions that have succeeded with 0 replicas, and have failed in a later release with more.
+fn mark_untried_failures(stack: &mut Stack) {
+    let failed = stack.versions.iter().filter_map(|version| {
+        let name = version.release.as_ref()?.failed_service.clone()?;
+        Some((version.revision, name, version.spec.clone().unwrap_or_else(|| stack.spec.clone())))
+    });
+    for (revision, name, spec) in failed.collect::<Vec<_>>() {
+        for Version { spec: own, release, .. } in stack.versions.iter_mut().filter(|one| one.revision < revision) {
+            let is_idle = |own: &&StackSpec| own.services.get(&name).is_some_and(|one| one.mode.slots() == Some(0));
+            if own
+                .as_deref()
+                .filter(is_idle)
+                .is_some_and(|own| is_same_service(&with_counts_of(own, &spec), &spec, &name))
+                && let Some(release) =
+                    release.as_mut().filter(|one| one.kind != ReleaseKind::Rollback && one.services.contains(&name))
+            {
+                release.unproven.insert(name.clone());
+            }
+        }
+    }
+}
+
 /// `None` if no earlier release is fit.
 #[must_use]
 pub fn choose(stack: &Stack, scope: Scope<'_>) -> Option<Choice> {
-    let stack = &with_definitions(stack);
+    let mut stack = with_definitions(stack);
+    // An abort returns to what was before its release, even to that.
+    if scope != Scope::Latest {
+        mark_untried_failures(&mut stack);
+    }
+    let stack = &stack;
     let history = History::new(stack, scope)?;
     let rollback = history.last_rollback();
     if let Some((_, restored)) = rollback.filter(|(rollback, restored)| history.is_complete(rollback, *restored)) {

@@ -681,3 +681,34 @@ fn a_rollback_does_not_return_to_a_scaling_to_0_that_a_release_has_inherited() {
         assert_eq!(running(&mut cluster).len(), expected.unwrap_or(0) as usize, "{step}");
     }
 }
+
+#[test]
+fn a_forced_update_after_a_scaling_is_no_version_to_return_to() {
+    let web = key("app/web").service;
+    for scope in [Scope::Stack, Scope::Service(&web)] {
+        let mut cluster = at_version_3();
+        cluster.scale("app/web", 2);
+        let options = ReleaseOptions { kind: ReleaseKind::Edit, force: true, ..Default::default() };
+        let spec = StackSpec::clone(&app(&cluster).spec);
+        release(&mut cluster, spec, Some("web"), options).unwrap();
+        cluster.settle_over_time();
+        assert!(roll_back(&mut cluster, scope));
+        assert_eq!(running(&mut cluster), ["web:2"]);
+    }
+}
+
+#[test]
+fn a_version_that_has_only_succeeded_without_replicas_is_skipped_after_its_failure() {
+    let (web, version) =
+        (key("app/web").service, |image, count| stack("app", [("web", service(image).replicas(count))]));
+    for scope in [Scope::Stack, Scope::Service(&web)] {
+        let mut cluster = deployed(1, version("web:1", 1));
+        cluster.deploy(version("web:bad", 0));
+        cluster.settle_over_time();
+        cluster.deploy(version("web:bad", 1));
+        end_newest(&mut cluster, "app/web", Phase::Failed);
+        cluster.settle_over_time();
+        assert!(roll_back(&mut cluster, scope));
+        assert_eq!(running(&mut cluster), ["web:1"]);
+    }
+}

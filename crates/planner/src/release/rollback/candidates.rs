@@ -16,6 +16,8 @@ pub(super) struct Released<'a> {
     pub(super) revision: u64,
     pub(super) spec: &'a StackSpec,
     pub(super) record: Option<&'a Release>,
+    /// The version that it has replaced, which may be a scaling.
+    former: Option<&'a StackSpec>,
 }
 
 impl Released<'_> {
@@ -50,6 +52,11 @@ impl<'a> History<'a> {
             revision: version.revision,
             spec: version.spec.as_deref().unwrap_or(&stack.spec),
             record: version.release.as_ref(),
+            former: stack
+                .versions
+                .iter()
+                .rfind(|one| one.revision < version.revision)
+                .and_then(|one| one.spec.as_deref()),
         };
         let all: Vec<Released<'a>> = versions.map(released).collect();
         Some(Self { latest: *all.first()?, all, scope })
@@ -58,7 +65,12 @@ impl<'a> History<'a> {
     /// Whether a release has what the latest one has.
     pub(super) fn is_current(&self, one: &Released<'_>) -> bool {
         match self.scope {
-            Scope::Stack | Scope::Latest => one.spec == self.latest.spec,
+            Scope::Latest => one.spec == self.latest.spec,
+            Scope::Stack => {
+                with_counts_of(one.spec, self.latest.spec) == *self.latest.spec
+                    && (one.spec == self.latest.spec
+                        || !one.spec.services.keys().any(|name| self.changes_count(one, name)))
+            }
             // The release of another service carries the count that this one was scaled to.
             Scope::Service(name) => {
                 is_same_service(&with_counts_of(one.spec, self.latest.spec), self.latest.spec, name)
@@ -71,7 +83,14 @@ impl<'a> History<'a> {
     fn has_set_count(&self, one: &Released<'_>, name: &ServiceName) -> bool {
         let mode = |released: &Released<'_>| released.spec.services.get(name).map(|service| service.mode);
         let own = self.all.iter().find(|later| later.record.is_none_or(|record| record.services.contains(name)));
-        own.is_some_and(|own| own.revision > one.revision && mode(own) != mode(one))
+        own.is_some_and(|own| own.revision > one.revision && mode(own) != mode(one)) && self.changes_count(one, name)
+    }
+
+    /// Whether a release after `one` has done more to the count of a service than to carry that of a scaling.
+    fn changes_count(&self, one: &Released<'_>, name: &ServiceName) -> bool {
+        let mode = |spec: &StackSpec| spec.services.get(name).map(|service| service.mode);
+        let mut later = self.all.iter().take_while(|later| later.revision > one.revision);
+        later.any(|later| later.former.is_none_or(|former| mode(former) != mode(later.spec)))
     }
 
     pub(super) fn is_proven(&self, one: &Released<'_>) -> bool {
