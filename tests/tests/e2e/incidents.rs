@@ -97,8 +97,12 @@ fn ctrl_c_says_that_the_release_goes_on_and_an_abort_names_its_migration() {
 #[test]
 fn every_command_that_stops_a_migration_says_so() {
     let (cluster, job) = (cluster(1, 1, &[]), "shop/web-pre-start-1");
-    cluster.stack_ok(&["deploy", &file(&cluster, "pre_start: [{command: [sleep, '9999']}]"), "--detach"]);
+    cluster.stack_ok(&["secret", "create", "key", &cluster.file("old", "1")]);
+    let web = "image: 'busybox:test', command: [sleep, '9999'], stop_grace_period: 0s, secrets: [key], pre_start: [{command: [sleep, '9999']}]";
+    let project = format!("name: shop\nservices: {{web: {{{web}}}}}\nsecrets: {{key: {{external: true}}}}");
+    cluster.stack_ok(&["deploy", &cluster.file("app.yml", &project), "--detach"]);
     let steps = [
+        (format!("secret update key {} --detach", cluster.file("new", "2")), None),
         (format!("restart {job}"), None),
         ("stop shop".to_owned(), Some("start shop --detach".to_owned())),
         (format!("scale {job}=0"), Some(format!("scale {job}=1 --detach"))),

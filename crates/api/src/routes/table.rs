@@ -382,8 +382,8 @@ routes! {
         JOBS = "GET" "/v1/jobs" ?StackQuery View none => [ScheduledJobView], "List scheduled jobs with their recent runs";
         RUN_JOB = "POST" "/v1/jobs/run" Deploy RunJobRequest => Written, "Run a scheduled job now";
         EVICTIONS = "GET" "/v1/nodes/{node}/evictions" ViewAll none => [EvictionView], "List what the drain of a node waits for";
-        UPDATE_SECRET = "PUT" "/v1/secrets/{name}" Deploy UpdateFileRequest => Written, "Replace the content of a manually created secret, and update its services";
-        UPDATE_CONFIG = "PUT" "/v1/configs/{name}" Deploy UpdateFileRequest => Written, "Replace the content of a manually created config, and update its services";
+        UPDATE_SECRET = "PUT" "/v1/secrets/{name}" Deploy UpdateFileRequest => WrittenWithWarnings, "Replace the content of a manually created secret, and update its services";
+        UPDATE_CONFIG = "PUT" "/v1/configs/{name}" Deploy UpdateFileRequest => WrittenWithWarnings, "Replace the content of a manually created config, and update its services";
         EVENTS = "GET" "/v1/events" ?EventQuery View none => (JsonLines<EventView>), "Stream cluster events as JSON lines";
     }
     OF_ACCESS {

@@ -8,7 +8,7 @@ use stack_api::bodies::CreateFileRequest;
 use stack_api::changes::VersionView;
 use stack_api::releases::{ReleaseView, UpdateFileRequest};
 use stack_api::routes::{self, Route};
-use stack_api::views::{FileView, Written};
+use stack_api::views::{FileView, Written, WrittenWithWarnings};
 use stack_model::release::{ReleaseKind, ReleaseOutcome, file_update_message};
 use stack_model::{Content, FileKind, ServiceKey, ServiceName};
 
@@ -76,7 +76,9 @@ pub async fn run(session: &Session, kind: FileKind, command: FileCommand) -> Res
         }
         FileCommand::Update { name, file, wait } => {
             let (request, timeouts) = (UpdateFileRequest { content: read(&file, kind)? }, Timeouts::new(wait.timeout));
-            let written: Written = client.call(routes.update, &[&name], None::<&()>, Some(&request), QUICK).await?;
+            let written: WrittenWithWarnings =
+                client.call(routes.update, &[&name], None::<&()>, Some(&request), QUICK).await?;
+            written.data_warnings.iter().for_each(|warning| output::data_warning(warning));
             output::progress(&format!(
                 "{kind} {name} {}",
                 if written.changed { "is updated" } else { "already has this content" }

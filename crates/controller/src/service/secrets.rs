@@ -6,13 +6,13 @@ use stack_api::ErrorCode;
 use stack_api::bodies::CreateFileRequest;
 use stack_api::changes::LabelFileRequest;
 use stack_api::releases::UpdateFileRequest;
-use stack_api::views::{FileView, Written};
+use stack_api::views::{FileView, Written, WrittenWithWarnings};
 use stack_model::access::Right;
-use stack_model::{Content, ContentId, Contents, Digest, FileContents, FileKind, StackSpec};
+use stack_model::{Content, ContentId, Contents, Digest, FileContents, FileKind, StackSpec, TaskFile};
 use stack_planner::apply::secrets;
 use stack_planner::{Command, State as ClusterState};
 
-use super::{Context, Failure, validation};
+use super::{Context, Failure, releases, validation};
 
 /// HMAC-SHA-256 over the concatenated parts.
 fn keyed_hash(key: &[u8; 32], parts: &[&[u8]]) -> [u8; 32] {
@@ -152,9 +152,14 @@ pub async fn update(
     kind: FileKind,
     name: String,
     body: UpdateFileRequest,
-) -> Result<Written, Failure> {
-    let id = content_id(&*context.read().await?, kind, &body.content)?;
-    context.write(Command::UpdateFile { kind, name, id, content: body.content }).await
+) -> Result<WrittenWithWarnings, Failure> {
+    let before = context.read().await?;
+    let id = content_id(&before, kind, &body.content)?;
+    let uses = |file: &TaskFile| (file.kind, &file.name) == (kind, &name);
+    let users = before.services.iter().filter(|(_, service)| service.task_spec.files.iter().any(uses));
+    let stacks = users.map(|(key, _)| key.stack.clone()).filter(|stack| context.sees(Some(stack))).collect();
+    let written = context.write(Command::UpdateFile { kind, name, id, content: body.content }).await?;
+    Ok(releases::with_interrupted_jobs(context, &before, stacks, written).await)
 }
 
 pub async fn remove(context: &Context, kind: FileKind, name: String) -> Result<Written, Failure> {
