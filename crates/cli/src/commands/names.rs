@@ -12,9 +12,6 @@ use crate::commands::list::task_name;
 use crate::failure::{ExitCode, Failure};
 use crate::request::QUICK;
 
-/// A shorter prefix of a task id is likelier a mistyped name.
-const MIN_ID_PREFIX: usize = 4;
-
 /// The target that a name resolves to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum NameTarget {
@@ -93,7 +90,7 @@ impl NameResolver {
                 }
             }
         }
-        if found.is_empty() && stack.is_none() && text.len() >= MIN_ID_PREFIX {
+        if found.is_empty() && stack.is_none() && !text.is_empty() {
             let tasks = self.tasks.iter().filter(|task| task.id.to_string().starts_with(text));
             found.extend(tasks.map(|task| NameTarget::Task(task.service.clone(), task.id)));
         }
