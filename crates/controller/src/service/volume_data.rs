@@ -257,7 +257,7 @@ async fn check_hosts(
         let _: Result<HostVolumeView, Failure> =
             hosts::call(context, target, (http::Method::DELETE, &path), timeout).await;
     }
-    let is_outdated = state.volumes.get(name).is_some_and(|home| home.outdated_on(target.id).is_some())
+    let is_outdated = state.volumes.get(name).is_some_and(|home| home.has_leftover_on(target.id))
         || stack_planner::volumes::inventory::reported(state, name, target.id).is_some_and(|copy| copy.outdated);
     if !is_outdated && !ask_host(context, target, Some(name)).await?.is_empty() {
         let remedy = format!(

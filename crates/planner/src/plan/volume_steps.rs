@@ -46,8 +46,10 @@ pub fn steps(state: &State) -> Vec<(String, VolumeStep)> {
     let mut steps = Vec::new();
     for (name, home) in &state.volumes {
         steps.extend(promotion_steps(state, name, home).into_iter().map(|step| (name.clone(), step)));
-        // Clean up first, so that a new copy does not collide with an old one.
-        let outdated = home.marked(&CopyState::Outdated).filter(|(node, _)| state.is_up(*node));
+        // Clean up first, so that a new copy does not collide with an old one. Superseded data has the same name, and is kept.
+        let is_superseded = |node| home.marked(&SUPERSEDED).any(|(other, _)| other == node);
+        let outdated =
+            home.marked(&CopyState::Outdated).filter(|(node, _)| state.is_up(*node) && !is_superseded(*node));
         steps.extend(outdated.map(|(node, generation)| (name.clone(), VolumeStep::Clean { node, generation })));
         let Some(moving) = home.moving() else { continue };
         let abandon = |reason: String| (name.clone(), VolumeStep::Abandon { generation: moving.generation, reason });
@@ -69,12 +71,12 @@ pub fn steps(state: &State) -> Vec<(String, VolumeStep)> {
 /// The generation of a copy that a user has replaced, if it is in the way of a move.
 fn replaced_on_target(state: &State, name: &str, moving: &VolumeMove) -> Option<u64> {
     let copy = inventory::reported(state, name, moving.to).filter(|copy| copy.outdated && !moving.copied)?;
-    state.volumes.get(name)?.outdated_on(moving.to).is_none().then_some(copy.identity.generation)
+    (!state.volumes.get(name)?.has_leftover_on(moving.to)).then_some(copy.identity.generation)
 }
 
 fn can_copy(state: &State, name: &str, moving: &VolumeMove) -> bool {
     let is_free = |name: &str| {
-        state.volumes.get(name).is_some_and(|home| home.outdated_on(moving.to).is_none())
+        state.volumes.get(name).is_some_and(|home| !home.has_leftover_on(moving.to))
             && replaced_on_target(state, name, moving).is_none()
             && (moving.transfer == Transfer::PreCopy || apart::tasks_with(state, name, moving.from).next().is_none())
     };

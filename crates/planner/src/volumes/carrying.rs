@@ -217,7 +217,7 @@ fn target(
     let is_unfit = |node: &NodeId| {
         let is_taken = |name: &String| {
             let record = state.volumes.get(name);
-            let is_leftover = record.is_some_and(|volume| volume.outdated_on(*node).is_some());
+            let is_leftover = record.is_some_and(|volume| volume.has_leftover_on(*node));
             let is_recorded = || {
                 record.is_some_and(|volume| volume.is_on(*node)) || copies::irreplaceable(state, name).contains(node)
             };

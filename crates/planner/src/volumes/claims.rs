@@ -9,7 +9,7 @@ use stack_model::{NodeId, ServiceKey, ServiceName, Slot};
 
 use super::groups::{self, Member};
 use super::mounts::{is_alone, is_shipped};
-use super::{SUPERSEDED, anonymous, losses};
+use super::{anonymous, losses};
 use crate::partners;
 use crate::state::State;
 use crate::volumes::inventory;
@@ -55,9 +55,7 @@ pub(crate) fn choose(state: &State, (key, service): Member<'_>, slot: Slot, node
             let Some(copy) = reported.get(name).filter(|_| !volume.driver_options.contains_key("device")) else {
                 continue;
             };
-            let is_replaced = record.is_some_and(|record| {
-                record.outdated_on(node).is_some() || record.marked(&SUPERSEDED).any(|(other, _)| other == node)
-            });
+            let is_replaced = record.is_some_and(|record| record.has_leftover_on(node));
             // The data was on a node that a user has removed.
             let is_discarded = record.is_some()
                 && (is_grouped || is_alone(service) || volume.per_replica)

@@ -377,6 +377,12 @@ impl Volume {
         self.marked(&CopyState::Outdated).find(|(other, _)| *other == node).map(|(_, generation)| generation)
     }
 
+    /// Whether a node has a copy that is for the leader to remove, or to set aside.
+    #[must_use]
+    pub fn has_leftover_on(&self, node: NodeId) -> bool {
+        self.marked(&CopyState::Outdated).chain(self.marked(&SUPERSEDED)).any(|(other, _)| other == node)
+    }
+
     /// For the target of a failed move: the ids of the copies that it can have received. Any other is that node's own data.
     #[must_use]
     pub fn sent_to(&self, node: NodeId) -> Option<Vec<String>> {

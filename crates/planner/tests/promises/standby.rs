@@ -104,6 +104,36 @@ fn a_promotion_takes_all_volumes_of_the_task_and_keeps_the_old_data() {
 }
 
 #[test]
+fn a_move_back_waits_until_the_superseded_data_is_set_aside_and_its_end_deletes_none() {
+    let (mut cluster, home, standby) = protected();
+    cluster.set_readiness(home, Readiness::Down);
+    cluster.settle_over_time();
+    let generation = cluster.must(change(VolumeChange::Promote { node: node(standby) })).revision;
+    cluster.must(change(VolumeChange::Promoted { generation }));
+    let promoted = Inventory { volumes: identities("first", generation), ..Inventory::default() };
+    report(&mut cluster, node(standby), promoted);
+    cluster.settle_over_time();
+    cluster.set_readiness(home, Readiness::Ready);
+    let move_to =
+        |cluster: &mut Cluster, number| cluster.must(change(VolumeChange::MoveWithPreCopy { to: node(number) }));
+    let (node, generation) = (node(home), generation - 1);
+    let waiting = VOLUMES.map(|name| (name.to_owned(), VolumeStep::SetAside { node, generation }));
+    for target in [home, standby, home] {
+        move_to(&mut cluster, target);
+        assert_eq!(volume_steps::steps(&cluster.state), waiting, "after the move to node {target}");
+    }
+    for name in VOLUMES.map(str::to_owned) {
+        cluster.must(Command::ChangeVolume { name, change: VolumeChange::SetAside { node, generation } });
+    }
+    for (name, step) in volume_steps::steps(&cluster.state) {
+        let VolumeStep::Clean { node, generation } = step else { panic!("{step:?}") };
+        cluster.must(Command::ChangeVolume { name, change: VolumeChange::Clean { node, generation } });
+    }
+    report(&mut cluster, node, Inventory::default());
+    assert!(matches!(volume_steps::steps(&cluster.state).as_slice(), [(_, VolumeStep::Copy(_))]));
+}
+
+#[test]
 fn a_copy_is_deleted_only_while_a_host_has_its_volumes() {
     let (mut cluster, home, standby) = protected();
     cluster.set_readiness(home, Readiness::Down);

@@ -118,7 +118,7 @@ impl World {
         let Ok(group) = carrying::plan_move(&self.state, &name, Some(to)) else { return Ok(()) };
         // The controller checks with the host first.
         let is_free = |name: &String| {
-            let is_outdated = self.state.volumes.get(name).is_some_and(|volume| volume.outdated_on(to).is_some());
+            let is_outdated = self.state.volumes.get(name).is_some_and(|volume| volume.has_leftover_on(to));
             let is_unwritten = |volume: &FakeVolume| volume.identity.generation == 0 && volume.rows == 0;
             is_outdated || self.volume(to, name).is_none_or(is_unwritten)
         };
