@@ -23,6 +23,8 @@ use super::{Finding, service_key};
 const MAX_SHORT_RUN: Milliseconds = Milliseconds::from_seconds(300);
 /// A container has recovered once it has run for this long, and twice as long as before any of its last exits.
 const MIN_STEADY_RUN: Milliseconds = Milliseconds::from_seconds(10);
+/// A server that ends sooner, even successfully, is down for much of the time.
+const MIN_SERVER_RUN: Milliseconds = Milliseconds::from_seconds(60);
 /// A run without a timeout counts as hung once this many later ones were due.
 const MAX_BLOCKED_RUNS: usize = 3;
 
@@ -106,9 +108,11 @@ fn run_time(exit: &Exit) -> Milliseconds {
 }
 
 /// The last exit of a task that keeps exiting. A process that ends successfully after some work is a loop by design.
-fn last_crash(task: &Task, now: Timestamp) -> Option<&Exit> {
+fn last_crash<'a>(state: &State, task: &'a Task, now: Timestamp) -> Option<&'a Exit> {
     let (exits, last) = (&task.status.exits, task.status.exits.last()?);
-    let is_crash = |exit: &Exit| run_time(exit) < if exit.code == 0 { MIN_STEADY_RUN } else { MAX_SHORT_RUN };
+    let has_clients = state.services.get(&task.service).is_some_and(|one| is_server(state, &task.service, one));
+    let min_run = if has_clients { MIN_SERVER_RUN } else { MIN_STEADY_RUN };
+    let is_crash = |exit: &Exit| run_time(exit) < if exit.code == 0 { min_run } else { MAX_SHORT_RUN };
     let steady = Milliseconds(exits.iter().map(run_time).max()?.0.saturating_mul(2)).max(MIN_STEADY_RUN);
     let has_recovered = task.status.pid.is_some() && now.since(task.status.since.max(last.time)) >= steady;
     (exits.len() >= Exit::MAX_KEPT && exits.iter().all(is_crash) && !has_recovered).then_some(last)
@@ -143,7 +147,7 @@ impl Subject<'_> {
     /// Whether a dependency can explain a failure: the service waits for it, or none of its replicas works.
     fn waits_for(&self, name: &ServiceName) -> bool {
         let key = self.sibling(name);
-        let works = |task: &Task| self.serves(task) && last_crash(task, self.now).is_none();
+        let works = |task: &Task| self.serves(task) && last_crash(self.state, task, self.now).is_none();
         let is_job = self.state.services.get(&key).is_some_and(|other| other.spec.mode.is_job());
         self.service.rollout.is_gated() || !(is_job || self.state.tasks_of(&key).any(works))
     }
@@ -174,7 +178,7 @@ impl Subject<'_> {
     }
 
     fn crash_loop(&self) -> Option<Finding> {
-        let crashes = self.live_tasks().filter_map(|task| Some((task, last_crash(task, self.now)?)));
+        let crashes = self.live_tasks().filter_map(|task| Some((task, last_crash(self.state, task, self.now)?)));
         let crashes: Vec<(&Task, &Exit)> = crashes.collect();
         let (_, exit) = crashes.first()?;
         let finding = if exit.out_of_memory {
@@ -185,7 +189,7 @@ impl Subject<'_> {
         } else {
             self.finding(AlertKind::CrashLoop, "keeps crashing", format!("`stack logs {}` shows its output", self.key))
         };
-        let works = self.live_tasks().any(|task| task.status.ready && last_crash(task, self.now).is_none());
+        let works = self.live_tasks().any(|task| task.status.ready && last_crash(self.state, task, self.now).is_none());
         let describe = |(task, exit): &(&Task, &Exit)| {
             let (task, restarts) = (located(self.state, task), task.status.restarts);
             format!("{task}: {} (it ran for {}; {restarts} restarts so far)", exit.reason, run_time(exit))

@@ -277,6 +277,23 @@ fn crashes_at_the_start_are_no_alert_and_a_loop_is_one() {
 }
 
 #[test]
+fn successful_exits_after_some_seconds_are_a_loop_only_for_a_server() {
+    for (routes, expected) in [(0, &[][..]), (1, &["critical: shop/web keeps crashing"])] {
+        let web = service("web:1").with(|spec| spec.ingress = vec![IngressRoute::new("shop.test", 80); routes]);
+        let mut watched = Watched::with(1, stack("shop", [("web", web)]));
+        let task = watched.cluster.active("shop/web")[0].id;
+        let titles = watched.during(600, |cluster, second| {
+            if second.is_multiple_of(12) {
+                crash(cluster, "shop/web", 12_000, false);
+                cluster.say(task, |status| status.exits.iter_mut().for_each(|exit| exit.code = 0));
+                recover(cluster, "shop/web");
+            }
+        });
+        assert_eq!(Vec::from_iter(titles.into_iter().filter(|title| title.contains("shop/web"))), expected);
+    }
+}
+
+#[test]
 fn one_oom_kill_is_reported_although_the_container_runs_again() {
     let mut watched = Watched::with(1, shop("web:1", 1));
     crash(&mut watched.cluster, "shop/web", DAY, true);
