@@ -10,8 +10,8 @@ use stack_model::release::ReleaseKind;
 
 use crate::arguments::WaitArguments;
 use crate::commands::anonymous_volumes::AnonymousVolumes;
+use crate::commands::differences;
 use crate::commands::names::{NameResolver, NameTarget, suggest_stack};
-use crate::commands::plan::difference_line;
 use crate::commands::route_report::RouteReport;
 use crate::commands::unconfirmed::Unconfirmed;
 use crate::commands::wait::{Goal, wait_for};
@@ -91,7 +91,7 @@ pub async fn diff(
             PlanAction::Replace | PlanAction::Update | PlanAction::Keep => '~',
         };
         output::data(&format!("{sign} {}", service.name));
-        service.differences.iter().for_each(|difference| output::data(&difference_line(difference)));
+        service.differences.iter().flat_map(differences::lines).for_each(|line| output::data(&line));
     }
     diff.resources.iter().for_each(|resource| output::data(&format!("~ {resource}")));
     Ok(ExitCode::Done)

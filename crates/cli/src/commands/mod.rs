@@ -24,6 +24,7 @@ pub mod demo;
 pub mod deploy;
 mod detached;
 pub mod dev;
+mod differences;
 pub mod doctor;
 mod events;
 mod exec;

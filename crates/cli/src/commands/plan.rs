@@ -3,13 +3,13 @@
 use stack_api::bodies::DeployRequest;
 use stack_api::routes;
 use stack_api::shipping::Upload;
-use stack_api::views::{Difference, PlanAction, PlanView};
+use stack_api::views::{PlanAction, PlanView};
 use stack_stackfile::{Build, NamedSource};
 
 use crate::arguments::PlanArguments;
 use crate::commands::deploy::{ask, warn_about_images};
 use crate::commands::shipping::Mounts;
-use crate::commands::{build, nesting};
+use crate::commands::{build, differences, nesting};
 use crate::failure::{ExitCode, Failure};
 use crate::output::{self, Format};
 use crate::request::{SLOW, Session, Timeouts};
@@ -45,11 +45,6 @@ pub async fn plan(session: &Session, arguments: PlanArguments) -> Result<ExitCod
     Ok(if plan.changed && arguments.exit_code { ExitCode::WouldChange } else { ExitCode::Done })
 }
 
-/// Pure. One changed field, indented below its service.
-pub(super) fn difference_line(Difference { path, old, new }: &Difference) -> String {
-    format!("    {path}: {} -> {}", old.as_deref().unwrap_or("(unset)"), new.as_deref().unwrap_or("(unset)"))
-}
-
 /// Formats a plan as human-readable lines.
 fn plan_lines(stack: &str, plan: &PlanView) -> Vec<String> {
     if !plan.changed {
@@ -71,7 +66,7 @@ fn plan_lines(stack: &str, plan: &PlanView) -> Vec<String> {
         if plan.builds.iter().any(|name| name == service.key.service.as_str()) {
             lines.push("    build its image".to_owned());
         }
-        lines.extend(service.differences.iter().map(difference_line));
+        lines.extend(service.differences.iter().flat_map(differences::lines));
         for start in &service.starts {
             lines.push(format!("    start {start}"));
         }
