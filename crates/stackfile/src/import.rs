@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Map, Value, json};
 
-use crate::{CanonicalOptions, Diagnostic, Environment, Source};
+use crate::{Canonical, CanonicalOptions, Diagnostic, Environment, Source};
 
 #[derive(Debug, Clone)]
 pub struct ImportedRoutes {
@@ -29,12 +29,8 @@ pub fn import_routes(source: Source<'_>, environment: &Environment) -> Result<Im
     let options = CanonicalOptions { check_consistency: false, ..CanonicalOptions::default() };
     let project = crate::canonical(source, environment, &options)?;
     let model = project.to_json();
-    let services: Vec<_> =
-        model["services"].as_object().into_iter().flatten().map(|(name, keys)| Service { name, keys }).collect();
-    let mut import = Import::default();
-    traefik::translate(&services, &mut import);
-    caddy::translate(&services, &mut import);
-    nginx_proxy::translate(&services, &mut import);
+    let services = services(&model);
+    let mut import = translate(&services);
     for (service, port) in services.iter().flat_map(|service| service.items("ports").map(|port| (service.name, port))) {
         if ["80", "443"].contains(&text(&port["published"]).as_str()) {
             import.notes.insert(format!("`{service}` must stop publishing ports 80 and 443 before the first route"));
@@ -45,6 +41,7 @@ pub fn import_routes(source: Source<'_>, environment: &Environment) -> Result<Im
             import.routes.iter_mut().for_each(|route| route.gaps.extend(gap.clone()));
         }
     }
+    import.notes.extend(disabled_services(source, environment, &project));
     if import.routes.is_empty() && import.untranslated.is_empty() {
         import.notes.insert("found no routes of Traefik, Caddy or nginx-proxy".to_owned());
     }
@@ -54,6 +51,36 @@ pub fn import_routes(source: Source<'_>, environment: &Environment) -> Result<Im
         import.notes.extend(route.notes.iter().cloned());
     }
     Ok(ImportedRoutes { file, notes: import.notes, untranslated: import.untranslated, warnings: project.warnings })
+}
+
+/// Notes for the services with routes whose profiles are not enabled.
+fn disabled_services(source: Source<'_>, environment: &Environment, enabled: &Canonical) -> Vec<String> {
+    // The files of a disabled service need not exist.
+    let options = CanonicalOptions { check_consistency: false, resolve_environment: false, ..Default::default() };
+    let Ok(all) = crate::canonical(Source { profiles: &["*".to_owned()], ..source }, environment, &options) else {
+        return Vec::new();
+    };
+    let (model, enabled) = (all.to_json(), enabled.services());
+    let services = services(&model);
+    let routed: BTreeSet<String> = translate(&services).routes.into_iter().map(|route| route.service).collect();
+    let disabled = services.iter().filter(|service| routed.contains(service.name) && !enabled.contains(&service.name));
+    let note = |service: &Service<'_>| {
+        let profile = text(&service.keys["profiles"][0]);
+        format!("`{}` has routes that are left out; `--profile {profile}` includes them", service.name)
+    };
+    disabled.map(note).collect()
+}
+
+fn services(model: &Value) -> Vec<Service<'_>> {
+    model["services"].as_object().into_iter().flatten().map(|(name, keys)| Service { name, keys }).collect()
+}
+
+fn translate(services: &[Service<'_>]) -> Import {
+    let mut import = Import::default();
+    traefik::translate(services, &mut import);
+    caddy::translate(services, &mut import);
+    nginx_proxy::translate(services, &mut import);
+    import
 }
 
 #[derive(Default)]

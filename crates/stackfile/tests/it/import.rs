@@ -20,6 +20,15 @@ fn labels_and_variables_become_routes_or_are_listed() {
 }
 
 #[test]
+fn routes_of_a_disabled_profile_are_named() {
+    let admin = "admin: {image: 'a:1', profiles: [tools], env_file: absent, environment: {VIRTUAL_HOST: a.test}}";
+    let output =
+        import(&format!("services: {{{admin}, debug: {{image: 'a:1', profiles: [tools]}}, web: {{image: 'a:1'}}}}"));
+    assert!(output.contains("`admin` has routes that are left out; `--profile tools` includes them"), "{output}");
+    assert!(!output.contains("debug"), "{output}");
+}
+
+#[test]
 fn no_route_is_more_open_than_in_traefik() {
     let file = |labels: &str, keys: &str| {
         let common = "routers.open.rule=Host(`a.test`);middlewares.lan.ipallowlist.sourcerange=10.0.0.0/8;\
