@@ -281,6 +281,8 @@ fn a_rename_says_that_it_has_no_canaries() {
     fs::write(&path, fs::read_to_string(&path).unwrap().replace("{web:", "{site:")).unwrap();
     let output = text(&cluster.stack(&["deploy", &path, "--detach"]));
     assert!(output.contains("`site` replaces `web` without canaries"), "{output}");
+    let output = text(&cluster.stack(&["rollback", "shop/site"]));
+    assert!(output.contains("it is new or was renamed: `stack rollback shop` undoes that"), "{output}");
     cluster.down();
 }
 

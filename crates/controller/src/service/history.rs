@@ -115,7 +115,13 @@ fn former(stack: &Stack, name: &StackName, asked: &RollbackRequest) -> Result<(u
             Err(not_in_history(name, format!("there is no service `{name}/{service}`")))
         }
         (Some(service), None) => chosen(Scope::Service(service)).ok_or_else(|| {
-            missing(format!("there is no previous version of `{name}/{service}` in the history{except}"))
+            let failure = missing(format!("there is no previous version of `{name}/{service}` in the history{except}"));
+            let lacks_it =
+                |(_, spec): (u64, Option<StackSpec>)| spec.is_some_and(|spec| !spec.services.contains_key(service));
+            if chosen(Scope::Stack).is_some_and(lacks_it) {
+                return failure.with_hint(format!("it is new or was renamed: `stack rollback {name}` undoes that"));
+            }
+            failure
         }),
         (None, to) => {
             let named =

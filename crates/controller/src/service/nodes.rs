@@ -1,5 +1,6 @@
 //! Nodes, and requests that are forwarded to one of them.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use http::HeaderMap;
@@ -21,6 +22,7 @@ use super::proxy::{self, Forwarded, Proxied};
 use super::session::only_the_leader;
 use super::{Context, Failure, views};
 use crate::mesh::with_request_id;
+use crate::raft::types::RaftId;
 use crate::store::membership::survives_removal;
 
 /// The timeout for notifying a removed host.
@@ -190,7 +192,7 @@ fn first_remedy(node: &Node, loss: &Loss) -> String {
 /// Rejects the removal of a controller that is needed for quorum.
 pub(super) fn keep_quorum(context: &Context, state: &stack_planner::State, node: &Node) -> Result<(), Failure> {
     if let Some(controller) = state.controllers.get(&node.id) {
-        let (_, mut ready) = context.store.desired_members();
+        let (desired, mut ready) = context.store.desired_members();
         // A full disk stops the controller of a host that still sends heartbeats.
         for silent in state.alerts.observations.silent_controllers.iter().filter_map(|node| state.controllers.get(node))
         {
@@ -202,15 +204,22 @@ pub(super) fn keep_quorum(context: &Context, state: &stack_planner::State, node:
                 "without `{}` the controllers would lose quorum, and the cluster could not accept changes",
                 node.name
             );
-            let hint = if membership.voters.len() == 1 {
-                "it has the only vote, which moves only among three controllers: `stack node promote` adds one"
-            } else {
-                "first bring the other controllers up, or add another one"
-            };
+            let hint = quorum_hint(&membership.voters, &desired.into_keys().collect());
             return Err(Failure::new(ErrorCode::Conflict, message).with_hint(hint));
         }
     }
     Ok(())
+}
+
+/// Pure. `desired` are the Raft ids of the controllers in the state.
+fn quorum_hint(voters: &BTreeSet<RaftId>, desired: &BTreeSet<RaftId>) -> &'static str {
+    if !voters.is_subset(desired) {
+        "an earlier demotion or removal is still in progress: try again in a few seconds"
+    } else if voters.len() == 1 {
+        "it has the only vote, which moves only among three controllers: `stack node promote` adds one"
+    } else {
+        "first bring the other controllers up, or add another one"
+    }
 }
 
 /// Pulls an image, using the cluster's registry credentials unless the request includes its own.
@@ -247,4 +256,19 @@ pub(super) fn find_node<'state>(
         Failure::new(ErrorCode::NotFound, format!("there is no node `{name_or_id}`"))
             .with_hint("`stack node ls` lists the nodes")
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_hint_names_why_a_vote_is_needed() {
+        let hint = |voters: &[RaftId], desired: &[RaftId]| {
+            quorum_hint(&voters.iter().copied().collect(), &desired.iter().copied().collect())
+        };
+        assert!(hint(&[1, 2, 3], &[1, 2]).contains("still in progress"));
+        assert!(hint(&[1], &[1, 2]).contains("the only vote"));
+        assert!(hint(&[1, 2, 3], &[1, 2, 3]).contains("bring the other controllers up"));
+    }
 }
