@@ -8,7 +8,7 @@ use stack_model::{ServiceKey, ServiceName, StackName};
 use stack_planner::release::ReleaseOptions;
 use stack_planner::{Change, Command, State};
 
-use super::Failure;
+use super::{Failure, secrets};
 
 pub(super) fn check(state: &State, command: &Command) -> Result<(), Failure> {
     if state.reconciliation.is_none() {
@@ -31,12 +31,7 @@ pub(super) fn check(state: &State, command: &Command) -> Result<(), Failure> {
         Command::Restart { services, .. } | Command::SetStopped { services, temporary: false, .. } => {
             check_services(state, services)
         }
-        Command::UpdateFile { kind, name, .. } => {
-            let users = state.services.iter().filter(|(_, service)| {
-                service.task_spec.files.iter().any(|file| (file.kind, &file.name) == (*kind, name))
-            });
-            check_services(state, users.map(|(key, _)| key))
-        }
+        Command::UpdateFile { kind, name, .. } => check_services(state, secrets::services_with(state, *kind, name)),
         Command::Commit { plan } => {
             let stopped = plan.changes.iter().filter_map(|change| {
                 let Change::StopTask { stop } = change else { return None };

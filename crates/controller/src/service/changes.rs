@@ -139,20 +139,8 @@ pub async fn update_service<E>(
             super::restored_routes::keep_valid_certificates(&state, &stack.spec, &mut spec, context.store.time());
         }
         let mut warnings = Vec::new();
-        let deployed = update.service.and_then(|name| Some(&stored?.spec.services.get(name)?.container.image));
-        let service = update.service.and_then(|name| spec.services.get_mut(name));
-        if let Some(service) = service.filter(|service| force && deployed == Some(&service.container.image)) {
-            let pinned = service.container.image.clone();
-            images::follow_local_tag(context, &state, service, update.deadline).await;
-            if stored.zip(update.service).and_then(|(stack, name)| undone_image(stack, name))
-                == Some(&service.container.image)
-            {
-                service.container.image = pinned;
-                warnings.push(
-                    "the tag names the image that a rollback has undone, so the service keeps its present one"
-                        .to_owned(),
-                );
-            }
+        if let Some(forced) = stored.zip(update.service).filter(|_| force) {
+            warnings.extend(refresh_image(context, &state, forced, &mut spec, update.deadline).await);
         }
         let edit = Edit { options: update.options(&state, &spec, force), spec, service: update.service.cloned() };
         context.check(&state, &edit.clone().into_command(&state))?;
@@ -179,6 +167,23 @@ pub async fn update_service<E>(
             return Ok(Ok(warnings));
         }
     }
+}
+
+/// A forced update of an unchanged image follows its local tag. Returns a warning if that would repeat what a rollback has undone.
+async fn refresh_image(
+    context: &Context,
+    state: &State,
+    (stack, name): (&Stack, &ServiceName),
+    spec: &mut StackSpec,
+    deadline: Deadline,
+) -> Option<String> {
+    let deployed = &stack.spec.services.get(name)?.container.image;
+    let service = spec.services.get_mut(name).filter(|service| service.container.image == *deployed)?;
+    images::follow_local_tag(context, state, service, deadline).await;
+    (undone_image(stack, name) == Some(&service.container.image)).then(|| {
+        service.container.image = deployed.clone();
+        "the tag names the image that a rollback has undone, so the service keeps its present one".to_owned()
+    })
 }
 
 /// The image that a service had before its present one, if a rollback has replaced it.

@@ -8,7 +8,7 @@ use stack_api::changes::LabelFileRequest;
 use stack_api::releases::UpdateFileRequest;
 use stack_api::views::{FileView, Written, WrittenWithWarnings};
 use stack_model::access::Right;
-use stack_model::{Content, ContentId, Contents, Digest, FileContents, FileKind, StackSpec, TaskFile};
+use stack_model::{Content, ContentId, Contents, Digest, FileContents, FileKind, ServiceKey, StackSpec, TaskFile};
 use stack_planner::apply::secrets;
 use stack_planner::{Command, State as ClusterState};
 
@@ -155,11 +155,22 @@ pub async fn update(
 ) -> Result<WrittenWithWarnings, Failure> {
     let before = context.read().await?;
     let id = content_id(&before, kind, &body.content)?;
-    let uses = |file: &TaskFile| (file.kind, &file.name) == (kind, &name);
-    let users = before.services.iter().filter(|(_, service)| service.task_spec.files.iter().any(uses));
-    let stacks = users.map(|(key, _)| key.stack.clone()).filter(|stack| context.sees(Some(stack))).collect();
+    let stacks = services_with(&before, kind, &name)
+        .map(|key| key.stack.clone())
+        .filter(|stack| context.sees(Some(stack)))
+        .collect();
     let written = context.write(Command::UpdateFile { kind, name, id, content: body.content }).await?;
     Ok(releases::with_interrupted_jobs(context, &before, stacks, written).await)
+}
+
+/// The services that mount a secret or config.
+pub(super) fn services_with<'a>(
+    state: &'a ClusterState,
+    kind: FileKind,
+    name: &'a str,
+) -> impl Iterator<Item = &'a ServiceKey> {
+    let is_meant = move |file: &TaskFile| file.kind == kind && file.name == name;
+    state.services.iter().filter(move |(_, service)| service.task_spec.files.iter().any(is_meant)).map(|(key, _)| key)
 }
 
 pub async fn remove(context: &Context, kind: FileKind, name: String) -> Result<Written, Failure> {
