@@ -152,7 +152,7 @@ impl Draft {
             matches_mid_segment: false,
             notes: Vec::new(),
         };
-        draft.set("host", host.to_ascii_lowercase());
+        draft.set("host", host.trim_end_matches('.').to_ascii_lowercase());
         if !path.trim_end_matches('/').is_empty() {
             draft.set("path", path.trim_end_matches('/'));
         }

@@ -1,13 +1,18 @@
 //! Pure. The labels of Traefik 2 and 3, and the usual ones of Traefik 1.
 
+mod entry_points;
 mod middlewares;
 mod rule;
 mod version1;
 
 use std::collections::BTreeMap;
 
+use serde_json::Value;
+
+use self::entry_points::EntryPoints;
 use self::rule::Term;
 use super::{Draft, Import, Service, comma_separated, pairs, text};
+use crate::short::command_line;
 
 /// The settings of a router, service or middleware, by their lowercase keys.
 type Settings = BTreeMap<String, String>;
@@ -18,8 +23,9 @@ const DISCOVERY: [&str; 5] = ["enable", "docker.", "swarm.", "constraint", "tags
 /// The objects of all labels, by protocol, kind and name, each with the service that defines it.
 struct Configuration<'a> {
     objects: BTreeMap<[String; 3], (&'a Service<'a>, Settings)>,
-    /// From the arguments and variables of Traefik itself, by `NAME.KEY`.
-    entry_points: Settings,
+    entry_points: EntryPoints<'a>,
+    /// A shell script passes arguments to Traefik that the files do not show.
+    has_hidden_arguments: bool,
     is_exposed_by_default: bool,
     /// The expressions that select the services which Traefik sees.
     constraints: Vec<String>,
@@ -33,7 +39,8 @@ fn is_true(value: &str) -> bool {
 pub(super) fn translate(services: &[Service<'_>], import: &mut Import) {
     let mut configuration = Configuration {
         objects: BTreeMap::new(),
-        entry_points: Settings::new(),
+        entry_points: EntryPoints::default(),
+        has_hidden_arguments: false,
         is_exposed_by_default: true,
         constraints: Vec::new(),
         services,
@@ -134,14 +141,17 @@ impl<'a> Configuration<'a> {
         }
     }
 
-    fn read_arguments(&mut self, service: &Service<'_>, import: &mut Import) {
-        let flag = |argument: String| {
+    fn read_arguments(&mut self, service: &'a Service<'a>, import: &mut Import) {
+        let flag = |argument: &String| {
             let (name, value) = argument.trim().split_once('=').unwrap_or((argument.trim(), "true"));
-            Some((name.strip_prefix("--")?.to_owned(), value.to_owned()))
+            Some((name.strip_prefix('-')?.trim_start_matches('-').to_owned(), value.to_owned()))
         };
         let variable =
             |(name, value): (String, String)| Some((name.strip_prefix("TRAEFIK_")?.replace('_', "."), value));
-        let flags = service.items("entrypoint").chain(service.items("command")).map(text).filter_map(flag);
+        let arguments = arguments(service);
+        let flags = arguments.iter().filter_map(flag);
+        let image = text(&service.keys["image"]);
+        let mut is_proxy = image.rsplit('/').next().and_then(|name| name.split([':', '@']).next()) == Some("traefik");
         let mut has_files = service
             .items("volumes")
             .chain(service.items("configs"))
@@ -154,7 +164,12 @@ impl<'a> Configuration<'a> {
             if name.ends_with("forwardedheaders.trustedips") {
                 import.notes.insert(format!("run `stack ingress set --trusted-proxies {value}`"));
             }
-            self.entry_points.extend(name.strip_prefix("entrypoints.").map(|key| (key.to_owned(), value)));
+            is_proxy |= name.starts_with("entrypoints.");
+            self.entry_points.settings.extend(name.strip_prefix("entrypoints.").map(|key| (key.to_owned(), value)));
+        }
+        if is_proxy {
+            self.entry_points.proxies.push(service);
+            self.has_hidden_arguments |= arguments.iter().any(|word| word.starts_with('$'));
         }
         import.notes.extend(
             has_files.then(|| "the files of Traefik were not read; they may add routes and middlewares".to_owned()),
@@ -164,18 +179,6 @@ impl<'a> Configuration<'a> {
     fn get(&self, protocol: &str, kind: &str, reference: &str) -> Option<&(&'a Service<'a>, Settings)> {
         let name = reference.trim_end_matches("@docker").trim_end_matches("@swarm").to_ascii_lowercase();
         self.objects.get(&[protocol.to_owned(), kind.to_owned(), name])
-    }
-
-    /// Without Traefik's arguments, only the customary names tell.
-    fn port_of(&self, entry_point: &str) -> Option<&str> {
-        match (self.entry_points.get(&format!("{entry_point}.address")), entry_point) {
-            (Some(address), _) => {
-                address.trim_end_matches("/tcp").strip_prefix(':').or(address.strip_prefix("0.0.0.0:"))
-            }
-            (None, "web" | "http") => Some("80"),
-            (None, "websecure" | "web-secure" | "https") => Some("443"),
-            (None, _) => None,
-        }
     }
 
     fn route(&self, protocol: &str, (owner, router): (&Service<'_>, &Settings), term: &Term) -> Draft {
@@ -199,11 +202,13 @@ impl<'a> Configuration<'a> {
         load_balancer(&mut route, service, target.map_or(&no_settings, |(_, settings)| settings));
 
         let entry_points = get("entrypoints").to_ascii_lowercase();
-        let entry_points = comma_separated(&entry_points);
-        let other = entry_points.iter().filter(|name| !matches!(self.port_of(name), Some("80" | "443")));
+        let named = Some(comma_separated(&entry_points)).filter(|names| !names.is_empty());
+        let entry_points = named.unwrap_or_else(|| self.entry_points.defaults());
+        let has_port = |port| entry_points.iter().any(|name| self.entry_points.public_port(name) == Some(port));
+        route.gaps.extend(self.entry_points.gaps(&entry_points));
         route
             .gaps
-            .extend(other.map(|name| format!("the entry point `{name}`, which may not be public port 80 or 443")));
+            .extend(self.has_hidden_arguments.then(|| "the arguments that a shell variable gives Traefik".to_owned()));
         let has_tls = is_true(get("tls")) || router.keys().any(|key| key.starts_with("tls."));
         if is_true(get("tls.passthrough")) {
             route.set("tls", "passthrough");
@@ -216,7 +221,7 @@ impl<'a> Configuration<'a> {
                 .push("routers without `tls` and entry points get HTTPS; `tls: none` keeps plain HTTP".to_owned());
             route.set_tls(true);
         } else {
-            route.set_tls(has_tls || entry_points.iter().any(|name| self.port_of(name) == Some("443")));
+            route.set_tls(has_tls || has_port(443));
         }
 
         if has_tls && !router.contains_key("tls.certresolver") && !route.keys.contains_key("tls") {
@@ -227,7 +232,7 @@ impl<'a> Configuration<'a> {
 
         let is_used = |name: &str| protocol == "http" && (entry_points.is_empty() || entry_points.contains(&name));
         let inherited = |setting: &'static str| {
-            let all = self.entry_points.iter();
+            let all = self.entry_points.settings.iter();
             all.filter(move |(key, _)| key.split_once(setting).is_some_and(|(name, _)| is_used(name)))
                 .map(|(_, value)| value.as_str())
         };
@@ -237,6 +242,9 @@ impl<'a> Configuration<'a> {
             .extend(inherited(".http.tls.options").map(|name| format!("the TLS options `{name}` of its entry point")));
         for list in inherited(".http.middlewares").chain([get("middlewares")]) {
             middlewares::apply_all(self, protocol, list, &mut route);
+        }
+        if !has_tls && route.get("tls") != "none" && (entry_points.is_empty() || has_port(80)) {
+            route.gaps.extend(plain_redirects(&route));
         }
         let has_label = |constraint: &str| {
             let compact = constraint.replace("`, `", "`,`");
@@ -261,6 +269,35 @@ impl<'a> Configuration<'a> {
         route.gaps.extend(unknown.map(|key| format!("`{key}` of its router")));
         route
     }
+}
+
+/// The words of a service's command line, and of the shell scripts in it.
+fn arguments(service: &Service<'_>) -> Vec<String> {
+    let words = |argument: String| {
+        if argument.trim_start().starts_with('-') {
+            return vec![argument];
+        }
+        // A comment may have an unpaired quote.
+        let words = command_line::split(&argument);
+        let words =
+            words.unwrap_or_else(|_| argument.split_whitespace().map(|word| word.replace(['"', '\''], "")).collect());
+        words.iter().map(|word| word.trim().trim_end_matches(';').to_owned()).collect()
+    };
+    service.items("entrypoint").chain(service.items("command")).map(text).flat_map(words).collect()
+}
+
+/// Gaps for the redirects of `http://` URLs. A route with a certificate sends those to HTTPS before its own rules.
+fn plain_redirects(route: &Draft) -> Vec<String> {
+    let rules = route.keys.get("redirects").and_then(Value::as_array).into_iter().flatten();
+    let gaps = rules.filter_map(|rule| {
+        let (url, to) = (text(&rule["url"]), text(&rule["to"]));
+        let pattern = url.replace("\\/", "/");
+        let rest = pattern.trim_start_matches('^').strip_prefix("http://")?.trim_end_matches('$');
+        let is_upgrade = ["(.*)", "(.+)"].contains(&rest) && ["https://$1", "https://${1}"].contains(&to.as_str());
+        (!is_upgrade)
+            .then(|| format!("the redirect of `{url}`: requests go to HTTPS first, so match `https://` instead"))
+    });
+    gaps.collect()
 }
 
 fn load_balancer(route: &mut Draft, service: &Service<'_>, settings: &Settings) {

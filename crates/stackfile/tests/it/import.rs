@@ -51,9 +51,50 @@ fn no_route_is_more_open_than_in_traefik() {
         ("", "command: [--entrypoints.websecure.http.tls.options=mtls@file]", "TLS options `mtls@file`"),
         ("", "entrypoint: [traefik, '--entrypoints.web.http.middlewares[0]=sso@file']", "sso@file"),
         ("", "ports: ['127.0.0.1:80:80']", "listens only on 127.0.0.1"),
+        ("", r#"command: [sh, -c, "exec traefik '--entrypoints.web.http.middlewares=sso@file'"]"#, "sso@file"),
+        (
+            "",
+            r##"command: [sh, -c, "# it's ours\ntraefik \\\n -entrypoints.web.http.middlewares=sso@file;"]"##,
+            "`sso@file`",
+        ),
+        ("", "command: [sh, -c, 'traefik --entrypoints.web.address=:80 $$MORE'], ports: ['80:80']", "a shell variable"),
+        ("routers.b.rule=Host(`a.test.`) && PathPrefix(`/admin`);routers.b.middlewares=lan", "", "/admin.php"),
     ] {
         let output = file(labels, keys);
         assert!(output.starts_with("services: {}") && output.contains(reason), "{output}");
+    }
+}
+
+#[test]
+fn only_an_entry_point_that_the_public_reaches_gets_a_route() {
+    let private = "the entry point `in`, which may not be public";
+    for (used, flags, keys, expected) in [
+        ("in", "in.address=:80 tls.address=:443", "ports: ['443:443']", private),
+        ("in", "in.address=:80 out.address=:8000", "ports: ['80:8000']", private),
+        ("in", "in.address=:80", "ports: ['127.0.0.1:8080:80', '80:80/udp']", private),
+        ("", "in.address=:80", "ports: []", private),
+        ("", "in.address=:81 in.asDefault out.address=:80", "ports: ['80:80']", private),
+        ("", "in.address=:80 in.proxyProtocol.insecure", "ports: ['80:80']", "`proxyprotocol.insecure` of the entry"),
+        ("in", "in.address=:80 in.http.encodedCharacters.allowEncodedSlash=false", "ports: ['80:80']", "encodedslash"),
+        ("out", "in.address=:80 out.address=:8000", "ports: ['80:8000']", "tls: none"),
+        ("in", "in.address=:80", "ports: ['8080:80']", "tls: none"),
+        ("in", "in.address=:80", "network_mode: host", "tls: none"),
+        (
+            "in",
+            "in.address=:80 in.proxyProtocol.insecure",
+            "x-stack-ingress: [{host: '*', port: 80, tls: none}]",
+            "tls: none",
+        ),
+    ] {
+        let flags: Vec<_> = flags.split(' ').map(|flag| format!("'--entrypoints.{flag}'")).collect();
+        let output = import(&format!(
+            "services:
+  proxy: {{image: 'traefik:3', command: [{}], {keys}}}
+  web: {{image: 'a:1', expose: [80], labels: ['traefik.http.routers.a.rule=Host(`a.test`)', traefik.http.routers.a.entrypoints={used}]}}",
+            flags.join(", ")
+        ));
+        assert!(output.contains(expected), "{flags:?}: {output}");
+        assert_eq!(output.contains("untranslated"), expected != "tls: none", "{flags:?}: {output}");
     }
 }
 
@@ -106,6 +147,17 @@ fn a_difference_in_meaning_is_named() {
             "labels: {traefik.http.routers.b.rule: Host(`b.test`), traefik.http.routers.b.middlewares: cut, \
              traefik.http.middlewares.cut.stripprefix.prefixes: '/x,/y'}",
             "note: `b` gets no `X-Forwarded-Prefix`",
+        ),
+        (
+            "labels: {traefik.http.routers.b.rule: Host(`b.test`) && PathPrefix(`/x/y`), traefik.http.routers.b.middlewares: cut, \
+             traefik.http.middlewares.cut.stripprefix.prefixes: '/x,/x/y'}",
+            "^(?:/x|/x/y)",
+        ),
+        (
+            "labels: {traefik.http.routers.b.rule: Host(`b.test`), traefik.http.routers.b.middlewares: old, \
+             traefik.http.middlewares.old.redirectregex.regex: '^http://b.test/old', \
+             traefik.http.middlewares.old.redirectregex.replacement: 'http://a.test/new'}",
+            "untranslated: b: the redirect of `^http://b.test/old`",
         ),
     ] {
         let site = "{caddy: a.test, caddy.reverse_proxy: '{{upstreams}}', caddy.encode: gzip}";

@@ -88,7 +88,10 @@ fn apply(configuration: &Configuration<'_>, name: &str, unread: &mut Unread, rou
         "stripprefix" => {
             let prefixes = unread.take("prefixes").filter(|_| !route.keys.contains_key("rewrites"))?;
             let prefixes = comma_separated(&prefixes);
-            if prefixes.iter().any(|prefix| prefix.trim_end_matches('/') == route.get("path")) {
+            // Traefik strips the first one that matches.
+            let path = route.get("path");
+            let may_match = |prefix: &&str| path.starts_with(prefix) || prefix.starts_with(path);
+            if prefixes.iter().map(|prefix| prefix.trim_end_matches('/')).find(may_match) == Some(path) {
                 route.set("strip_path", true);
             } else {
                 route.set_rewrite(&format!("^(?:{})", prefixes.join("|").replace('.', "\\.").replace('+', "\\+")), "");
