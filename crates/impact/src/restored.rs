@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 
+use stack_model::spec::FailureAction;
 use stack_model::{DesiredState, Digest, Phase, ServiceKey, StackName, Task, TaskFile, TaskSpec, Timestamp};
 use stack_planner::State;
 use stack_planner::rollout::{desired_slots, is_current};
@@ -99,6 +100,24 @@ impl FirstDeploy<'_> {
             format!("{key} goes back to its version of the restored backup, although a newer one is running")
         };
         self.services().filter(is_reverted).map(warning).collect()
+    }
+
+    /// Warnings about `failure_action: rollback`, which has no version to return to if the running one is newer than the backup.
+    #[must_use]
+    pub fn without_rollback(&self) -> Vec<String> {
+        let is_at_risk = |(key, service): &(&ServiceKey, &Service)| {
+            service.spec.update.failure_action == FailureAction::Rollback
+                && service.previous.is_none()
+                && self.before.services.get(*key).is_some_and(|old| old.version != service.version)
+                && self
+                    .before
+                    .tasks_of(key)
+                    .any(|task| task.is_active() && !is_same_spec(&task.spec, &service.task_spec))
+        };
+        let warning = |(key, _)| {
+            format!("{key} is not rolled back if this update fails: the restored backup lacks its present version")
+        };
+        self.services().filter(is_at_risk).map(warning).collect()
     }
 
     fn is_file_of_backup(&self, file: &TaskFile) -> bool {

@@ -167,15 +167,18 @@ fn check_working_replicas_stay(state: &State, command: &Command) -> Result<(), F
     Ok(())
 }
 
-/// The history of a restored cluster lacks the version of tasks that are newer than the backup.
+/// The history of a restored cluster lacks the version of tasks, jobs and routes that are newer than the backup.
 fn check_atomic(state: &State, command: &Command) -> Result<(), Failure> {
     let Command::Release { spec, services, options: ReleaseOptions { atomic: true, .. }, .. } = command else {
         return Ok(());
     };
     let is_released =
         |key: &ServiceKey| key.stack == spec.name && services.as_ref().is_none_or(|names| names.contains(&key.service));
-    let Some(task) = state.newer_tasks().find(|task| is_released(&task.service)) else { return Ok(()) };
-    let Some(after) = applied(state, command) else { return Ok(()) };
+    let Some(after) = state.restored_at.and_then(|_| applied(state, command)) else { return Ok(()) };
+    let follows_restore =
+        after.stacks.get(&spec.name).is_some_and(|stack| stack.rollback_limit() == Some(after.revision));
+    let newer = state.newer_tasks().find(|task| is_released(&task.service)).map(|task| task.service.to_string());
+    let Some(newer) = newer.or_else(|| follows_restore.then(|| spec.name.to_string())) else { return Ok(()) };
     let stays = |task: &Task| {
         let service = after.services.get(&task.service).filter(|service| !service.removing);
         service.is_some_and(|service| reconciliation::is_same_spec(&service.task_spec, &task.spec))
@@ -185,8 +188,7 @@ fn check_atomic(state: &State, command: &Command) -> Result<(), Failure> {
     if adds_none && released.flat_map(|(key, _)| state.tasks_of(key)).filter(|task| task.is_active()).all(stays) {
         return Ok(());
     }
-    let message =
-        format!("an atomic release could not roll back `{}`, which is newer than the restored backup", task.service);
+    let message = format!("an atomic release could not roll back `{newer}`, which is newer than the restored backup");
     let hint = "deploy the files of the running version first, or omit `--atomic`";
     Err(Failure::new(ErrorCode::Conflict, message).with_hint(hint))
 }

@@ -48,7 +48,12 @@ pub(super) fn examine(
     Findings {
         downgrades: deploy.downgrades(&stale).into_iter().collect(),
         jobs: deploy.jobs(),
-        others: deploy.reverted().into_iter().chain(deploy.unverified_files()).collect(),
+        others: deploy
+            .reverted()
+            .into_iter()
+            .chain(deploy.without_rollback())
+            .chain(deploy.unverified_files())
+            .collect(),
     }
 }
 

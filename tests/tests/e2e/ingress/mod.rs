@@ -287,6 +287,11 @@ fn a_restore_opens_no_path_that_was_protected_after_the_backup() {
         assert!(!["node1", "node2"].map(protected).concat().contains("REQUEST_URI"));
         if seen.starts_with('1') && seen.contains("closed at shop.test/cgi-bin") { Ok(()) } else { Err(seen) }
     });
+    let undone = ON_NODE2.replacen('{', "{update_config: {failure_action: rollback}, ", 1);
+    let next = cluster.file("next.yml", &shop("2", &undone, &routes, ""));
+    assert!(cluster.stack_ok(&["plan", &next]).contains("shop/web is not rolled back if this update fails"));
+    let atomic = text(&cluster.stack(&["deploy", "--atomic", &next]));
+    assert!(atomic.contains("an atomic release could not roll back `shop`"), "{atomic}");
     deploy_ok(&cluster, &shop("1", ON_NODE2, &routes, ""));
     assert!(!cluster.stack(&["rollback", "shop"]).status.success());
     assert!(protected("node1").starts_with("403"));
