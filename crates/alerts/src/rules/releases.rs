@@ -1,9 +1,9 @@
 //! Pure. Failed releases, which explain the problems of their services.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use stack_impact::restored;
-use stack_model::alert::{AlertKind, Severity};
+use stack_model::alert::{AlertKind, Consequence, Severity};
 use stack_model::release::ReleaseOutcome;
 use stack_model::{ServiceKey, ServiceName, Timestamp};
 use stack_planner::release::Release;
@@ -23,6 +23,22 @@ fn last_decided(stack: &Stack) -> Option<(u64, &Release)> {
         release.outcome == ReleaseOutcome::RolledBack && release.atomic && release.successor == Some(last.0)
     });
     reverted.filter(|_| last.1.outcome == ReleaseOutcome::Succeeded).or(Some(last))
+}
+
+/// Makes a release the cause of the problems of its services. A further outage gets an alert of its own once that of the release is
+/// critical, because no message would name it.
+fn explain(state: &State, release: &str, services: &BTreeSet<String>, findings: &mut BTreeMap<String, Finding>) {
+    let is_down = |key: &&String| findings.get(*key).is_some_and(|one| one.problem.severity == Severity::Critical);
+    let outages: BTreeSet<&String> = services.iter().filter(is_down).collect();
+    let sent = state.alerts.open.get(release).map(|open| &open.alert.problem);
+    let sent = sent.filter(|sent| sent.severity == Severity::Critical && sent.omitted == 0 && outages.len() > 1);
+    for key in services {
+        let Some(finding) = findings.get_mut(key) else { continue };
+        let is_named = |one: &Consequence| one.key == *key && one.summary.starts_with(&finding.problem.summary);
+        if !outages.contains(key) || sent.is_none_or(|sent| sent.consequences.iter().any(is_named)) {
+            finding.causes.push(release.to_owned());
+        }
+    }
 }
 
 pub(super) fn add(state: &State, now: Timestamp, findings: &mut BTreeMap<String, Finding>) {
@@ -60,11 +76,8 @@ pub(super) fn add(state: &State, now: Timestamp, findings: &mut BTreeMap<String,
             if !(is_paused || is_stuck || is_outage || (is_broken && is_same_fault)) {
                 continue;
             }
-            for service in release.unproven.iter().chain([&failed.service]) {
-                if let Some(finding) = findings.get_mut(&service_key(&of_stack(service))) {
-                    finding.causes.push(key.clone());
-                }
-            }
+            let services = release.unproven.iter().chain([&failed.service]);
+            explain(state, &key, &services.map(|service| service_key(&of_stack(service))).collect(), findings);
             let has_run =
                 state.tasks_of(&failed).any(|task| task.status.exit_code.is_some() || task.status.pid.is_some());
             let hint = if has_run {

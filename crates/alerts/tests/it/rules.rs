@@ -340,6 +340,25 @@ fn a_failed_release_and_its_crash_loop_are_one_message() {
 }
 
 #[test]
+fn a_failed_release_hides_no_later_outage_of_another_service() {
+    let mut watched = Watched::with(1, shop("web:1", 1));
+    let revision =
+        watched.cluster.deploy(stack("shop", [("web", service("web:2")), ("worker", service("worker:1"))])).revision;
+    watched.cluster.settle();
+    let crashing = |services: &'static [&str]| {
+        move |cluster: &mut Cluster, _| {
+            services.iter().for_each(|service| crash(cluster, service, 100, false));
+            cluster.decide();
+        }
+    };
+    (0..Exit::MAX_KEPT).for_each(|_| crash(&mut watched.cluster, "shop/worker", 100, false));
+    let first = watched.during(900, crashing(&["shop/worker"]));
+    assert_eq!(first, [format!("critical: release {revision} of shop failed")]);
+    let second = watched.during(900, crashing(&["shop/worker", "shop/web"]));
+    assert_eq!(second, ["critical: shop/web keeps crashing"]);
+}
+
+#[test]
 fn a_scheduled_job_is_failed_until_a_run_succeeds() {
     let once = RestartPolicy { condition: RestartCondition::None, ..RestartPolicy::default() };
     let schedule = Some(JobSchedule { cron: "0 0 1 6 *".to_owned(), ..JobSchedule::default() });
