@@ -69,8 +69,8 @@ pub async fn diff(context: &Context, name: StackName, query: DiffQuery) -> Resul
         let (action, differences) = match (before.services.get(name), after.services.get(name)) {
             (Some(old), Some(new)) if old == new => return None,
             (Some(old), Some(new)) => (PlanAction::Update, preview::differences(old, new)),
-            (None, _) => (PlanAction::Create, Vec::new()),
-            (_, None) => (PlanAction::Remove, Vec::new()),
+            (None, new) => (PlanAction::Create, preview::route_differences(None, new)),
+            (old, None) => (PlanAction::Remove, preview::route_differences(old, None)),
         };
         Some(ServiceDiff { name: name.clone(), action, differences })
     });

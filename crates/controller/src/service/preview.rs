@@ -4,11 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
 use stack_api::views::{Difference, PlanAction, PlanView, ResolvedImage, ServicePlan, UnplacedView};
+use stack_model::ingress::{IngressRoute, serving_route_as};
 use stack_model::shipping::RelativeMount;
 use stack_model::spec::{ServiceSpec, StackSpec};
-use stack_model::{Contents, NodeId, ServiceKey, Slot, StackName, TaskFile, TaskId, TaskSpec, Timestamp};
+use stack_model::{Contents, NodeId, ServiceKey, ServiceName, Slot, StackName, TaskFile, TaskId, TaskSpec, Timestamp};
 use stack_planner::volumes::location::left_path;
 use stack_planner::{Change, Command, Entry, Ids, NewTask, Rejected, Service, State};
+
+use super::ingress_checks::routes_of;
 
 /// Simulates a deploy without modifying `state`.
 pub(super) fn dry_run(
@@ -37,6 +40,11 @@ pub(super) fn dry_run(
     let mut moves = Moves::default();
     for change in &plan.changes {
         moves.note(&after, change);
+    }
+    if let Some((old, new)) = state.stacks.get(&name).filter(|stack| !stack.removing).zip(after.stacks.get(&name)) {
+        for key in &keys {
+            moves.notes.entry((*key).clone()).or_default().extend(route_notes(&old.spec, &new.spec, &key.service));
+        }
     }
     let services: Vec<ServicePlan> = keys
         .into_iter()
@@ -188,7 +196,7 @@ fn service(
                 }
                 found
             }
-            _ => Vec::new(),
+            _ => route_differences(before.map(|one| &*one.spec), after.map(|one| &*one.spec)),
         },
         starts: moves.starts.remove(key).unwrap_or_default(),
         stops: moves.stops.remove(key).unwrap_or_default(),
@@ -218,6 +226,31 @@ pub(super) fn differences(before: &ServiceSpec, after: &ServiceSpec) -> Vec<Diff
     }
     compare(String::new(), Some(&value(before)), Some(&value(after)), &mut found);
     found
+}
+
+/// For a service that is created or removed. Its routes may be those of another one, with other access rules.
+pub(super) fn route_differences(before: Option<&ServiceSpec>, after: Option<&ServiceSpec>) -> Vec<Difference> {
+    let [before, after] =
+        [before, after].map(|spec| serde_json::to_value(&spec.filter(|spec| !spec.ingress.is_empty())?.ingress).ok());
+    let mut found = Vec::new();
+    compare("ingress".to_owned(), before.as_ref(), after.as_ref(), &mut found);
+    found
+}
+
+/// The access rules that the addresses of a service lose, and the changed secrets of its routes, which replace no task.
+fn route_notes(before: &StackSpec, after: &StackSpec, name: &ServiceName) -> BTreeSet<String> {
+    let own = || after.services.get(name).into_iter().flat_map(|service| &service.ingress);
+    let lost = routes_of(before).chain(own()).filter_map(|address| {
+        let [old, new] = [before, after]
+            .map(|spec| serving_route_as(routes_of(spec), &address.host, &address.path, address.is_tcp()));
+        let rule = new.filter(|new| own().any(|route| route == *new))?.lost_rule(old?)?;
+        Some(format!("{} would no longer have `{rule}`", address.url()))
+    });
+    let is_changed = |key: &&String| {
+        before.secrets.get(*key).zip(after.secrets.get(*key)).is_some_and(|(old, new)| old.content != new.content)
+    };
+    let secrets = own().flat_map(IngressRoute::secrets).filter(is_changed);
+    lost.chain(secrets.map(|key| format!("its routes get the new content of secret {key}"))).collect()
 }
 
 /// The secrets and configs whose content changed. Neither the content nor its opaque id is shown.
@@ -260,6 +293,24 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn a_rename_hides_no_change_of_a_route() {
+        let spec = |name: &str, allow: &[&str], content: u8| {
+            let route = json!({"host": "a.test", "path": "/", "port": 80, "allow": allow, "basic_auth": "users"});
+            let service = json!({"container": {"image": {"reference": "web"}}, "mode": "global", "ingress": [route]});
+            let users = json!({"content": stack_model::ContentId::of_bytes([content; 32])});
+            let spec = json!({"name": "app", "services": {name: service}, "secrets": {"users": users}});
+            serde_json::from_value::<StackSpec>(spec).unwrap()
+        };
+        let (before, after) = (spec("web", &["10.0.0.0/8"], 1), spec("site", &[], 2));
+        let (name, service) = after.services.first_key_value().unwrap();
+        let expected =
+            ["https://a.test/ would no longer have `allow`", "its routes get the new content of secret users"];
+        assert_eq!(Vec::from_iter(route_notes(&before, &after, name)), expected);
+        assert!(route_notes(&after, &after, name).is_empty());
+        assert!(route_differences(None, Some(service))[0].new.as_ref().unwrap().contains("a.test"));
+    }
 
     #[test]
     fn differences_name_the_innermost_field() {
