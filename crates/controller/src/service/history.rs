@@ -12,7 +12,7 @@ use stack_model::{Contents, FileKind, ServiceKey, ServiceName, StackName, StackS
 use stack_planner::Stack;
 use stack_planner::release::ReleaseOptions;
 use stack_planner::release::history::resource_differences;
-use stack_planner::release::rollback::{Choice, Scope, choose, restored};
+use stack_planner::release::rollback::{Choice, Scope, choose, restored, with_late_evidence};
 use stack_planner::volumes::reconciliation::check_replaceable;
 
 use super::{Context, Failure, partial_deploy, preview, releases, restored_routes, signed};
@@ -183,7 +183,7 @@ pub async fn rollback(
     let newer = state.newer_tasks().map(|task| &task.service).filter(|key| key.stack == name);
     newer.filter(|key| is_meant(&key.service)).try_for_each(|key| check_replaceable(&state, key))?;
     super::awaited_hosts::check_stack(&state, &name, is_meant)?;
-    let (to, spec) = former(stack, &name, &asked)?;
+    let (to, spec) = former(&with_late_evidence(&state, stack), &name, &asked)?;
     let kept = spec.as_ref().zip(asked.service.as_ref()).map(|(spec, service)| kept_files(stack, to, spec, service));
     let kept = kept.transpose()?.unwrap_or_default();
     // A repetition still starts stopped services, and a lock still rejects it.

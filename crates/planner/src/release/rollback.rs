@@ -17,6 +17,7 @@ use crate::command::Command;
 use crate::release::Release;
 use crate::release::history::{Version, definition, is_same_service, with_counts_of};
 use crate::release::overlay::Overlay;
+use crate::rollout::verdict;
 use crate::state::{Stack, State};
 
 /// What is to be undone.
@@ -103,26 +104,40 @@ fn with_definitions(stack: &Stack) -> Stack {
     stack
 }
 
-/// Marks the definitions that have succeeded with 0 replicas, and have failed in a later release with more.
-fn mark_untried_failures(stack: &mut Stack) {
-    let failed = stack.versions.iter().filter_map(|version| {
-        let name = version.release.as_ref()?.failed_service.clone()?;
-        Some((version.revision, name, version.spec.clone().unwrap_or_else(|| stack.spec.clone())))
-    });
-    for (revision, name, spec) in failed.collect::<Vec<_>>() {
-        for Version { spec: own, release, .. } in stack.versions.iter_mut().filter(|one| one.revision < revision) {
-            let is_idle = |own: &&StackSpec| own.services.get(&name).is_some_and(|one| one.mode.slots() == Some(0));
-            if own
-                .as_deref()
-                .filter(is_idle)
-                .is_some_and(|own| is_same_service(&with_counts_of(own, &spec), &spec, &name))
-                && let Some(release) =
-                    release.as_mut().filter(|one| one.kind != ReleaseKind::Rollback && one.services.contains(&name))
+/// Marks the definitions that have succeeded with 0 replicas, if they have failed in a later release with more, or if they have
+/// never had any and would get those of a scaling.
+fn mark_untried(stack: &mut Stack) {
+    let spec_of = |version: &Version| version.spec.clone().unwrap_or_else(|| stack.spec.clone());
+    let all: Vec<_> = stack.versions.iter().map(|version| (version.clone(), spec_of(version))).collect();
+    let count = |spec: &StackSpec, name: &ServiceName| spec.services.get(name)?.mode.slots();
+    let Some(released) = stack.latest_release().map(|(version, _)| spec_of(version)) else { return };
+    let is_scaled = |name| count(&stack.spec, name) > Some(0) && count(&stack.spec, name) != count(&released, name);
+    for (version, (_, own)) in stack.versions.iter_mut().zip(&all) {
+        let Some(release) = &mut version.release else { continue };
+        for name in own.services.keys().filter(|name| count(own, name) == Some(0)) {
+            let mut alike = all.iter().filter(|(_, spec)| is_same_service(&with_counts_of(own, spec), spec, name));
+            let disproves = |one: &Release| {
+                one.failed_service.as_ref() == Some(name)
+                    || (one.outcome == ReleaseOutcome::Succeeded && one.unproven.contains(name))
+            };
+            let mut later = alike.clone().filter(|(later, _)| later.revision > version.revision);
+            let has_failed = later.any(|(later, _)| later.release.as_ref().is_some_and(disproves));
+            if (has_failed && release.kind != ReleaseKind::Rollback && release.services.contains(name))
+                || (is_scaled(name) && !alike.any(|(_, spec)| count(spec, name) > Some(0)))
             {
                 release.unproven.insert(name.clone());
             }
         }
     }
+}
+
+/// The stack, with the services of its latest release that have turned out never to work. The next release records those.
+#[must_use]
+pub fn with_late_evidence(state: &State, stack: &Stack) -> Stack {
+    let (mut stack, disproved) = (stack.clone(), verdict::late_evidence(state, stack).disproved);
+    let latest = stack.latest_release_mut().filter(|release| release.outcome == ReleaseOutcome::Succeeded);
+    latest.into_iter().for_each(|release| release.unproven.extend(disproved.clone()));
+    stack
 }
 
 /// `None` if no earlier release is fit.
@@ -131,7 +146,7 @@ pub fn choose(stack: &Stack, scope: Scope<'_>) -> Option<Choice> {
     let mut stack = with_definitions(stack);
     // An abort returns to what was before its release, even to that.
     if scope != Scope::Latest {
-        mark_untried_failures(&mut stack);
+        mark_untried(&mut stack);
     }
     let stack = &stack;
     let history = History::new(stack, scope)?;

@@ -10,7 +10,7 @@ use stack_model::{Exit, Milliseconds, Phase, Readiness, StackSpec, TaskId};
 use stack_planner::Command;
 use stack_planner::alerts::AlertChange;
 use stack_planner::release::ReleaseOptions;
-use stack_planner::release::rollback::Scope;
+use stack_planner::release::rollback::{Scope, with_late_evidence};
 use stack_testkit::cluster::{Cluster, rollback_of};
 use stack_testkit::specs::{key, service, stack};
 
@@ -31,7 +31,9 @@ fn at_version_3() -> Cluster {
 
 /// Returns whether it has started a release.
 fn roll_back(cluster: &mut Cluster, scope: Scope<'_>) -> bool {
-    let Some((target, spec)) = rollback_of(app(cluster), scope) else { return false };
+    let Some((target, spec)) = rollback_of(&with_late_evidence(&cluster.state, app(cluster)), scope) else {
+        return false;
+    };
     let options =
         ReleaseOptions { kind: ReleaseKind::Rollback, target: Some(target), retry: true, ..Default::default() };
     release(cluster, spec, (scope != Scope::Stack).then_some("web"), options).unwrap().changed
@@ -710,5 +712,61 @@ fn a_version_that_has_only_succeeded_without_replicas_is_skipped_after_its_failu
         cluster.settle_over_time();
         assert!(roll_back(&mut cluster, scope));
         assert_eq!(running(&mut cluster), ["web:1"]);
+    }
+}
+
+#[test]
+fn a_version_that_has_never_had_replicas_does_not_get_those_of_a_scaling() {
+    let (web, version) =
+        (key("app/web").service, |image, count| stack("app", [("web", service(image).replicas(count))]));
+    for (scope, is_rolled_back_first) in
+        [Scope::Stack, Scope::Service(&web)].into_iter().flat_map(|one| [(one, false), (one, true)])
+    {
+        let mut cluster = deployed(1, version("web:1", 1));
+        for image in ["web:bad", "web:worse"] {
+            cluster.deploy(version(image, 0));
+            cluster.settle_over_time();
+        }
+        if is_rolled_back_first {
+            assert!(roll_back(&mut cluster, scope));
+            cluster.settle_over_time();
+        }
+        cluster.scale("app/web", 1);
+        end_newest(&mut cluster, "app/web", Phase::Failed);
+        assert!(roll_back(&mut cluster, scope), "{scope:?} {is_rolled_back_first}");
+        assert_eq!(running(&mut cluster), ["web:1"], "{scope:?} {is_rolled_back_first}");
+        assert!(!roll_back(&mut cluster, scope), "{scope:?} {is_rolled_back_first}");
+    }
+}
+
+#[test]
+fn a_rollback_completes_that_of_one_service_by_a_docker_client() {
+    let version = |web, api| stack("app", [("web", service(web)), ("api", service(api))]);
+    let mut cluster = deployed(1, version("web:1", "api:1"));
+    cluster.deploy(version("web:2", "api:2"));
+    cluster.settle_over_time();
+    let options = ReleaseOptions { kind: ReleaseKind::Rollback, ..Default::default() };
+    release(&mut cluster, version("web:1", "api:2"), Some("web"), options).unwrap();
+    cluster.settle_over_time();
+    assert!(!roll_back(&mut cluster, Scope::Service(&key("app/web").service)));
+    for is_first in [true, false] {
+        assert_eq!(roll_back(&mut cluster, Scope::Stack), is_first);
+        cluster.settle_over_time();
+        assert_eq!(*app(&cluster).spec, version("web:1", "api:1"));
+    }
+}
+
+#[test]
+fn an_aborted_rollback_can_be_started_again() {
+    let web = key("app/web").service;
+    for scope in [Scope::Stack, Scope::Service(&web)] {
+        let mut cluster = at_version_3();
+        assert!(roll_back(&mut cluster, scope));
+        control(&mut cluster, RolloutAction::Abort).unwrap();
+        assert_eq!(running(&mut cluster), ["web:3"]);
+        for is_first in [true, false] {
+            assert_eq!(roll_back(&mut cluster, scope), is_first, "{scope:?}");
+            assert_eq!(running(&mut cluster), ["web:2"]);
+        }
     }
 }

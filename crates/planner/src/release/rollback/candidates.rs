@@ -159,11 +159,16 @@ impl<'a> History<'a> {
             }
     }
 
-    /// The revision that a rollback has restored. That of a Docker client names none.
+    /// The revision that a rollback has restored. That of a Docker client names none, and restores one service.
     fn restored_by(&self, one: &Released<'_>) -> Option<u64> {
-        let mut older = self.all.iter().filter(|other| other.revision < one.revision);
+        let older = || self.all.iter().filter(|other| other.revision < one.revision);
         let record = one.record.filter(|record| record.kind == ReleaseKind::Rollback)?;
-        record.target.or_else(|| Some(older.find(|other| other.spec == one.spec)?.revision))
+        let has = |spec: &StackSpec, name| is_same_service(&with_counts_of(spec, one.spec), one.spec, name);
+        let of_service = || {
+            let name = record.services.iter().find(|name| one.former.is_some_and(|former| !has(former, name)))?;
+            older().find(|other| has(other.spec, name))
+        };
+        record.target.or_else(|| Some(older().find(|other| other.spec == one.spec).or_else(of_service)?.revision))
     }
 
     pub(super) fn was_undone(&self, one: &Released<'_>) -> bool {
@@ -184,7 +189,14 @@ impl<'a> History<'a> {
             Scope::Stack | Scope::Latest => self.attempts().find(|one| !one.is(ReleaseKind::Retry)),
             Scope::Service(_) => self.all.iter().take_while(|one| self.is_current(one)).last(),
         };
-        Some((*arrival?, self.restored_by(arrival?)?))
+        // The abort of a rollback returns to what the user wanted to leave.
+        let is_cancelled = |one: &Released<'_>| {
+            one.is(ReleaseKind::Rollback)
+                && one.record.is_some_and(|record| record.outcome == ReleaseOutcome::RolledBack)
+        };
+        let before = self.all.iter().find(|one| Some(one.revision) < arrival.map(|arrival| arrival.revision));
+        let arrival = arrival.filter(|_| self.scope == Scope::Latest || !before.is_some_and(is_cancelled))?;
+        Some((*arrival, self.restored_by(arrival)?))
     }
 
     /// Whether a rollback has restored all services.
