@@ -108,6 +108,10 @@ fn pairs(mapping: &Value) -> impl Iterator<Item = (String, String)> {
     mapping.as_object().into_iter().flatten().map(|(name, value)| (name.clone(), text(value).trim().to_owned()))
 }
 
+fn host_name(host: &str) -> String {
+    host.trim_end_matches('.').to_ascii_lowercase()
+}
+
 fn comma_separated(list: &str) -> Vec<&str> {
     list.split(',').map(str::trim).filter(|item| !item.is_empty()).collect()
 }
@@ -137,6 +141,7 @@ struct Draft {
     /// What it lacks.
     gaps: Vec<String>,
     has_unknown_middleware: bool,
+    redirects_to_https: bool,
     /// The other proxy takes `/admin.php` for a part of `/admin`.
     matches_mid_segment: bool,
     notes: Vec<String>,
@@ -149,10 +154,11 @@ impl Draft {
             keys: Map::new(),
             gaps: Vec::new(),
             has_unknown_middleware: false,
+            redirects_to_https: false,
             matches_mid_segment: false,
             notes: Vec::new(),
         };
-        draft.set("host", host.trim_end_matches('.').to_ascii_lowercase());
+        draft.set("host", host_name(host));
         if !path.trim_end_matches('/').is_empty() {
             draft.set("path", path.trim_end_matches('/'));
         }

@@ -8,19 +8,19 @@ use super::{Draft, Import, Service, comma_separated, pairs};
 
 const PRIVATE_NETWORKS: [&str; 5] = ["127.0.0.0/8", "10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "fc00::/7"];
 const LABELS: &str = "com.github.nginx-proxy.";
+const INTERNAL_NETWORKS: &str = "/etc/nginx/network_internal.conf";
 const LOGINS: &str = "/etc/nginx/htpasswd";
 
 pub(super) fn translate(services: &[Service<'_>], import: &mut Import) {
     let mounts = services.iter().flat_map(|service| service.items("volumes"));
-    let logins: Vec<_> = mounts
-        .filter_map(|mount| mount["target"].as_str()?.strip_prefix(LOGINS))
-        .map(|rest| rest.trim_matches('/'))
-        .collect();
-    services.iter().for_each(|service| translate_service(service, &logins, import));
+    let targets: Vec<&str> = mounts.filter_map(|mount| mount["target"].as_str()).collect();
+    services.iter().for_each(|service| translate_service(service, &targets, import));
 }
 
-/// `logins` are the mounted files of [`LOGINS`], whose names begin with a host. An empty one is the whole directory.
-fn translate_service(service: &Service<'_>, logins: &[&str], import: &mut Import) {
+/// `targets` are those of the mounts of all services.
+fn translate_service(service: &Service<'_>, targets: &[&str], import: &mut Import) {
+    // The name of a file begins with its host. An empty one is the whole directory.
+    let logins = || targets.iter().filter_map(|target| target.strip_prefix(LOGINS)).map(|rest| rest.trim_matches('/'));
     let variables: BTreeMap<_, _> =
         pairs(&service.keys["environment"]).filter(|(_, value)| !value.is_empty()).collect();
     let get = |name: &str| variables.get(name).map_or("", String::as_str);
@@ -37,6 +37,7 @@ fn translate_service(service: &Service<'_>, logins: &[&str], import: &mut Import
         route.notes.extend(
             host.starts_with("*.").then(|| format!("`{host}` matches one label; nginx also matches deeper names")),
         );
+        route.notes.extend(route.keys.contains_key("path").then(|| "a path matches only whole segments".to_owned()));
         let is_certified =
             ["LETSENCRYPT_HOST", "ACME_HOST"].iter().any(|name| comma_separated(get(name)).contains(&host));
         let has_tls = is_certified && get("HTTPS_METHOD") != "nohttps";
@@ -56,6 +57,9 @@ fn translate_service(service: &Service<'_>, logins: &[&str], import: &mut Import
                 | ("NETWORK_ACCESS", "external") => {}
                 ("VIRTUAL_PROTO", "https" | "grpcs") => route.set("protocol", "https"),
                 ("VIRTUAL_DEST", "/") => route.set("strip_path", true),
+                ("NETWORK_ACCESS", "internal") if targets.contains(&INTERNAL_NETWORKS) => {
+                    route.gaps.push(format!("the networks in {INTERNAL_NETWORKS}; use `allow`"));
+                }
                 ("NETWORK_ACCESS", "internal") => route.set("allow", PRIVATE_NETWORKS.to_vec()),
                 _ if ["VIRTUAL_", "HTTPS_METHOD", "CERT_NAME", "SSL_POLICY", "EXTERNAL_HTTP"]
                     .iter()
@@ -72,7 +76,7 @@ fn translate_service(service: &Service<'_>, logins: &[&str], import: &mut Import
         route
             .notes
             .push("the logins, certificates and settings in the directories of nginx-proxy were not read".to_owned());
-        if logins.iter().any(|file| file.is_empty() || file.starts_with(host)) {
+        if logins().any(|file| file.is_empty() || file.starts_with(host)) {
             route.gaps.push(format!("{host} may have a login in {LOGINS}; use `basic_auth`"));
         }
         import.routes.push(route);

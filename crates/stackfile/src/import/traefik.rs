@@ -5,13 +5,13 @@ mod middlewares;
 mod rule;
 mod version1;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
 
 use self::entry_points::EntryPoints;
 use self::rule::Term;
-use super::{Draft, Import, Service, comma_separated, pairs, text};
+use super::{Draft, Import, Service, pairs, text};
 use crate::short::command_line;
 
 /// The settings of a router, service or middleware, by their lowercase keys.
@@ -47,16 +47,18 @@ pub(super) fn translate(services: &[Service<'_>], import: &mut Import) {
     };
     services.iter().for_each(|service| configuration.read_arguments(service, import));
     services.iter().for_each(|service| configuration.read(service, import));
+    let routers = configuration.objects.iter().filter(|([_, kind, _], _)| kind == "routers");
+    let routers: Vec<_> = routers.map(|(key, (owner, router))| (key, *owner, router, terms(&key[2], router))).collect();
+    let secure = routers.iter().filter(|(_, _, router, _)| configuration.is_secure(router));
+    let secure_hosts: BTreeSet<String> = secure.flat_map(|(.., terms)| terms).filter_map(Term::host_name).collect();
     let (mut routes, mut left_out) = (Vec::new(), Vec::new());
-    for ([protocol, _, name], (owner, router)) in
-        configuration.objects.iter().filter(|([_, kind, _], _)| kind == "routers")
-    {
-        let rule = router.get("rule").map_or("", String::as_str);
-        let terms =
-            rule::parse(rule).unwrap_or_else(|| vec![Term::unsupported(&format!("of `{name}`, which is unreadable"))]);
+    for ([protocol, _, name], owner, router, terms) in routers {
         let priority = router.get("priority").and_then(|text| text.parse().ok()).filter(|number| *number != 0);
-        let priority = priority.unwrap_or(rule.len() as i64);
-        let drafts = terms.iter().map(|term| (configuration.route(protocol, (owner, router), term), priority));
+        let priority = priority.unwrap_or(router.get("rule").map_or(0, String::len) as i64);
+        let drafts = terms.iter().map(|term| {
+            let has_https = term.host_name().is_some_and(|host| secure_hosts.contains(&host));
+            (configuration.route(protocol, (owner, router), term, has_https), priority)
+        });
         match router.get("service").filter(|service| service.ends_with("@internal") && *service != "noop@internal") {
             Some(service) => {
                 import.notes.insert(format!("the router `{name}` leads to Traefik's own {service}, and is left out"));
@@ -65,21 +67,40 @@ pub(super) fn translate(services: &[Service<'_>], import: &mut Import) {
             None => routes.extend(drafts),
         }
     }
-    // A route with a certificate redirects plain requests itself.
-    let is_replaced = |plain: &Draft| {
-        let is_twin = |other: &Draft| ["host", "path"].iter().all(|key| other.get(key) == plain.get(key));
-        plain.get("tls") == "none"
-            && routes
-                .iter()
-                .chain(&left_out)
-                .any(|(other, _)| is_twin(other) && !["none", "passthrough"].contains(&other.get("tls")))
-    };
+    let is_replaced = |plain: &Draft| routes.iter().chain(&left_out).any(|(other, _)| replaces(other, plain));
     let kept: Vec<_> = routes.iter().filter(|(route, _)| !is_replaced(route)).collect();
     for ranked in &kept {
         let mut route = ranked.0.clone();
         route.gaps.extend(kept.iter().filter_map(|other| overlap(ranked, other)));
+        route.gaps.extend(routes.iter().filter_map(|(plain, _)| lost_router(&ranked.0, plain)));
         import.routes.extend((!import.routes.contains(&route)).then_some(route));
     }
+}
+
+fn terms(name: &str, router: &Settings) -> Vec<Term> {
+    let terms = rule::parse(router.get("rule").map_or("", String::as_str));
+    terms.unwrap_or_else(|| vec![Term::unsupported(&format!("of `{name}`, which is unreadable"))])
+}
+
+fn has_tls(router: &Settings) -> bool {
+    router.get("tls").is_some_and(|value| is_true(value)) || router.keys().any(|key| key.starts_with("tls."))
+}
+
+/// A route with a certificate redirects the plain requests for its address itself.
+fn replaces(secure: &Draft, plain: &Draft) -> bool {
+    ["host", "path"].iter().all(|key| secure.get(key) == plain.get(key))
+        && plain.get("tls") == "none"
+        && !["none", "passthrough"].contains(&secure.get("tls"))
+}
+
+/// A gap if the replaced router has done anything else. A middleware from a file is most often that redirect.
+fn lost_router(secure: &Draft, plain: &Draft) -> Option<String> {
+    let is_same = || plain.keys.iter().all(|(key, value)| key == "tls" || secure.keys.get(key) == Some(value));
+    let is_redundant =
+        plain.redirects_to_https || plain.has_unknown_middleware || (plain.service == secure.service && is_same());
+    (replaces(secure, plain) && !is_redundant).then(|| {
+        format!("the plain HTTP router of `{}` for the same address: here, HTTP redirects to HTTPS", plain.service)
+    })
 }
 
 /// Where Traefik gives a request to another router than the ingress would. Each route comes with its priority.
@@ -142,14 +163,15 @@ impl<'a> Configuration<'a> {
     }
 
     fn read_arguments(&mut self, service: &'a Service<'a>, import: &mut Import) {
-        let flag = |argument: &String| {
-            let (name, value) = argument.trim().split_once('=').unwrap_or((argument.trim(), "true"));
+        let arguments = arguments(service);
+        let flag = |(index, argument): (usize, &String)| {
+            let next = arguments.get(index + 1).map(String::as_str).filter(|next| !next.starts_with('-'));
+            let (name, value) = argument.trim().split_once('=').unwrap_or((argument.trim(), next.unwrap_or("true")));
             Some((name.strip_prefix('-')?.trim_start_matches('-').to_owned(), value.to_owned()))
         };
         let variable =
             |(name, value): (String, String)| Some((name.strip_prefix("TRAEFIK_")?.replace('_', "."), value));
-        let arguments = arguments(service);
-        let flags = arguments.iter().filter_map(flag);
+        let flags = arguments.iter().enumerate().filter_map(flag);
         let image = text(&service.keys["image"]);
         let mut is_proxy = image.rsplit('/').next().and_then(|name| name.split([':', '@']).next()) == Some("traefik");
         let mut has_files = service
@@ -181,7 +203,16 @@ impl<'a> Configuration<'a> {
         self.objects.get(&[protocol.to_owned(), kind.to_owned(), name])
     }
 
-    fn route(&self, protocol: &str, (owner, router): (&Service<'_>, &Settings), term: &Term) -> Draft {
+    /// Whether Traefik is known to serve a router with TLS.
+    fn is_secure(&self, router: &Settings) -> bool {
+        let entry_points = self.entry_points.of_router(router);
+        has_tls(router)
+            || entry_points.iter().any(|name| self.entry_points.public_port(name) == Some(443))
+            || (entry_points.is_empty() && self.entry_points.any_has_tls())
+    }
+
+    /// `has_https`: some router is known to serve its host with TLS.
+    fn route(&self, protocol: &str, (owner, router): (&Service<'_>, &Settings), term: &Term, has_https: bool) -> Draft {
         let get = |key: &str| router.get(key).map_or("", String::as_str);
         let mut own = self
             .objects
@@ -201,27 +232,25 @@ impl<'a> Configuration<'a> {
         }
         load_balancer(&mut route, service, target.map_or(&no_settings, |(_, settings)| settings));
 
-        let entry_points = get("entrypoints").to_ascii_lowercase();
-        let named = Some(comma_separated(&entry_points)).filter(|names| !names.is_empty());
-        let entry_points = named.unwrap_or_else(|| self.entry_points.defaults());
-        let has_port = |port| entry_points.iter().any(|name| self.entry_points.public_port(name) == Some(port));
+        let entry_points = self.entry_points.of_router(router);
+        let entry_points: Vec<&str> = entry_points.iter().map(String::as_str).collect();
         route.gaps.extend(self.entry_points.gaps(&entry_points));
         route
             .gaps
             .extend(self.has_hidden_arguments.then(|| "the arguments that a shell variable gives Traefik".to_owned()));
-        let has_tls = is_true(get("tls")) || router.keys().any(|key| key.starts_with("tls."));
+        let has_tls = has_tls(router);
         if is_true(get("tls.passthrough")) {
             route.set("tls", "passthrough");
         } else if protocol == "tcp" {
             route.set("protocol", "tcp");
             route.set_tls(has_tls);
-        } else if !has_tls && entry_points.is_empty() {
+        } else if !has_tls && entry_points.is_empty() && !has_https {
             route
                 .notes
                 .push("routers without `tls` and entry points get HTTPS; `tls: none` keeps plain HTTP".to_owned());
             route.set_tls(true);
         } else {
-            route.set_tls(has_tls || has_port(443));
+            route.set_tls(self.is_secure(router));
         }
 
         if has_tls && !router.contains_key("tls.certresolver") && !route.keys.contains_key("tls") {
@@ -243,7 +272,12 @@ impl<'a> Configuration<'a> {
         for list in inherited(".http.middlewares").chain([get("middlewares")]) {
             middlewares::apply_all(self, protocol, list, &mut route);
         }
-        if !has_tls && route.get("tls") != "none" && (entry_points.is_empty() || has_port(80)) {
+        let is_plain =
+            entry_points.is_empty() || entry_points.iter().any(|name| self.entry_points.public_port(name) == Some(80));
+        if route.get("tls") == "none" && inherited(".http.redirections.").next().is_some() {
+            route.redirects_to_https = true;
+            route.gaps.push("its entry point redirects all requests".to_owned());
+        } else if !has_tls && is_plain && route.get("tls") != "none" {
             route.gaps.extend(plain_redirects(&route));
         }
         let has_label = |constraint: &str| {
@@ -289,15 +323,9 @@ fn arguments(service: &Service<'_>) -> Vec<String> {
 /// Gaps for the redirects of `http://` URLs. A route with a certificate sends those to HTTPS before its own rules.
 fn plain_redirects(route: &Draft) -> Vec<String> {
     let rules = route.keys.get("redirects").and_then(Value::as_array).into_iter().flatten();
-    let gaps = rules.filter_map(|rule| {
-        let (url, to) = (text(&rule["url"]), text(&rule["to"]));
-        let pattern = url.replace("\\/", "/");
-        let rest = pattern.trim_start_matches('^').strip_prefix("http://")?.trim_end_matches('$');
-        let is_upgrade = ["(.*)", "(.+)"].contains(&rest) && ["https://$1", "https://${1}"].contains(&to.as_str());
-        (!is_upgrade)
-            .then(|| format!("the redirect of `{url}`: requests go to HTTPS first, so match `https://` instead"))
-    });
-    gaps.collect()
+    let plain = rules.filter(|rule| middlewares::plain_pattern(rule).is_some() && !middlewares::is_upgrade(rule));
+    let gap = |url| format!("the redirect of `{url}`: requests go to HTTPS first, so match `https://` instead");
+    plain.map(|rule| gap(text(&rule["url"]))).collect()
 }
 
 fn load_balancer(route: &mut Draft, service: &Service<'_>, settings: &Settings) {

@@ -51,6 +51,18 @@ fn no_route_is_more_open_than_in_traefik() {
         ("", "command: [--entrypoints.websecure.http.tls.options=mtls@file]", "TLS options `mtls@file`"),
         ("", "entrypoint: [traefik, '--entrypoints.web.http.middlewares[0]=sso@file']", "sso@file"),
         ("", "ports: ['127.0.0.1:80:80']", "listens only on 127.0.0.1"),
+        ("", "command: [--entrypoints.web.http.middlewares, sso@file]", "`sso@file`"),
+        (
+            "routers.open.tls=true;routers.open.middlewares=lan;routers.b.rule=Host(`a.test`) && PathPrefix(`/app/`);\
+             routers.b.middlewares=up;middlewares.up.redirectscheme.scheme=https",
+            "",
+            "the middleware `up`",
+        ),
+        (
+            "routers.open.entrypoints=web",
+            "command: [--entrypoints.web.http.redirections.entrypoint.to=x], ports: ['80:80']",
+            "redirects all",
+        ),
         ("", r#"command: [sh, -c, "exec traefik '--entrypoints.web.http.middlewares=sso@file'"]"#, "sso@file"),
         (
             "",
@@ -99,6 +111,32 @@ fn only_an_entry_point_that_the_public_reaches_gets_a_route() {
 }
 
 #[test]
+fn a_plain_router_beside_a_secure_one_is_dropped_only_if_it_adds_nothing() {
+    let regex =
+        |to| format!("middlewares.m.redirectregex.regex=^http://(.*);middlewares.m.redirectregex.replacement={to}");
+    for (labels, is_redundant) in [
+        ("routers.plain.middlewares=m;middlewares.m.redirectscheme.scheme=https".to_owned(), true),
+        (format!("routers.plain.middlewares=m;{}", regex("https://$$1")), true),
+        ("routers.plain.entrypoints=web".to_owned(), true),
+        (format!("routers.plain.middlewares=m;{}", regex("https://b.test")), false),
+        ("routers.plain.middlewares=m;middlewares.m.ipallowlist.sourcerange=10.0.0.0/8".to_owned(), false),
+        ("routers.plain.service=boot".to_owned(), false),
+    ] {
+        let common = "routers.plain.rule=Host(`a.test`);routers.secure.rule=Host(`a.test`);routers.secure.tls=true";
+        let labels: Vec<_> =
+            common.split(';').chain(labels.split(';')).map(|one| format!("'traefik.http.{one}'")).collect();
+        let output = import(&format!(
+            "services:
+  web: {{image: 'a:1', expose: [80], labels: [{}]}}
+  boot: {{image: 'a:1', labels: [traefik.http.services.boot.loadbalancer.server.port=80]}}",
+            labels.join(", ")
+        ));
+        assert_eq!(!output.contains("untranslated"), is_redundant, "{labels:?}: {output}");
+        assert_eq!(!output.contains("the plain HTTP router"), is_redundant, "{labels:?}: {output}");
+    }
+}
+
+#[test]
 fn an_open_directory_does_not_open_its_name_without_the_slash() {
     let output = import(
         "services: {web: {image: 'a:1', expose: [80], labels: {
@@ -142,6 +180,10 @@ fn a_difference_in_meaning_is_named() {
         ("labels: {caddy: b.test, caddy.redir: 'https://a.test{uri} permanent'}", "https://a.test"),
         ("labels: {caddy: a.test, caddy.reverse_proxy: '/b/* {{upstreams}}'}", "note: `compress` applies to single"),
         ("labels: {caddy: b.test, caddy.reverse_proxy: '{{upstreams}}', caddy.header: -Server}", "response_headers"),
+        (
+            "environment: {VIRTUAL_HOST: b.test, NETWORK_ACCESS: internal}, volumes: ['/n:/etc/nginx/network_internal.conf']",
+            "untranslated: b: the networks in",
+        ),
         ("environment: {VIRTUAL_HOST: '*.b.test'}", "note: `*.b.test` matches one label"),
         (
             "labels: {traefik.http.routers.b.rule: Host(`b.test`), traefik.http.routers.b.middlewares: cut, \

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::{Settings, is_true};
-use crate::import::{Service, text};
+use crate::import::{Service, comma_separated, text};
 
 /// Settings that a route has by itself, that are translated elsewhere, or that admit and reject no request.
 const HARMLESS: [&str; 12] = [
@@ -66,10 +66,17 @@ impl EntryPoints<'_> {
         self.settings.keys().filter_map(|key| key.strip_suffix(".address")).collect()
     }
 
-    /// Those of a router that names none. Without any, it has all.
-    pub fn defaults(&self) -> Vec<&str> {
+    /// Empty if it has all.
+    pub fn of_router(&self, router: &Settings) -> Vec<String> {
+        let named = comma_separated(router.get("entrypoints").map_or("", String::as_str));
         let chosen = self.settings.iter().filter(|(_, value)| is_true(value));
-        chosen.filter_map(|(key, _)| key.strip_suffix(".asdefault")).collect()
+        let defaults = chosen.filter_map(|(key, _)| key.strip_suffix(".asdefault")).filter(|_| named.is_empty());
+        named.iter().copied().chain(defaults).map(str::to_ascii_lowercase).collect()
+    }
+
+    /// Whether one gives TLS to its routers.
+    pub fn any_has_tls(&self) -> bool {
+        self.settings.iter().any(|(key, value)| key.contains(".http.tls") && value != "false")
     }
 
     /// What a router with these entry points would lose.

@@ -76,12 +76,15 @@ fn apply(configuration: &Configuration<'_>, name: &str, unread: &mut Unread, rou
         "chain" => unread.skip(&["middlewares"]),
         "retry" => unread.skip(&["attempts", "initialinterval"]),
         "redirectscheme" => {
-            (unread.take("scheme")? == "https" && route.get("tls") != "none").then_some(())?;
+            (unread.take("scheme")? == "https").then_some(())?;
+            route.redirects_to_https = true;
+            (route.get("tls") != "none").then_some(())?;
             unread.take("port").is_none_or(|port| port == "443").then_some(())?;
             unread.skip(&["permanent"]);
         }
         "redirectregex" => {
             let rule = json!({"url": unread.take("regex")?, "to": unread.take("replacement")?, "permanent": unread.flag("permanent")});
+            route.redirects_to_https |= is_upgrade(&rule);
             (!route.keys.contains_key("rewrites") && !route.keys.contains_key("strip_path")).then_some(())?;
             route.keys.entry("redirects").or_insert(json!([])).as_array_mut()?.push(rule);
         }
@@ -149,6 +152,18 @@ fn apply(configuration: &Configuration<'_>, name: &str, unread: &mut Unread, rou
         _ => return None,
     }
     Some(())
+}
+
+/// The rest of the pattern of a redirect that matches only `http://` URLs.
+pub(super) fn plain_pattern(rule: &Value) -> Option<String> {
+    let pattern = text(&rule["url"]).replace("\\/", "/");
+    Some(pattern.trim_start_matches('^').strip_prefix("http://")?.trim_end_matches('$').to_owned())
+}
+
+/// Whether a redirect changes only the scheme, to HTTPS.
+pub(super) fn is_upgrade(rule: &Value) -> bool {
+    plain_pattern(rule).is_some_and(|rest| ["(.*)", "(.+)"].contains(&rest.as_str()))
+        && ["https://$1", "https://${1}"].contains(&text(&rule["to"]).as_str())
 }
 
 fn forward_auth(configuration: &Configuration<'_>, unread: &mut Unread) -> Option<Value> {

@@ -15,6 +15,10 @@ impl Term {
         Self { unsupported: vec![matcher.to_owned()], ..Self::default() }
     }
 
+    pub fn host_name(&self) -> Option<String> {
+        self.host.as_deref().map(crate::import::host_name)
+    }
+
     fn and(&self, other: &Self) -> Self {
         let is_double = (self.host.is_some() && other.host.is_some()) || (self.path.is_some() && other.path.is_some());
         let mut unsupported = [&self.unsupported[..], &other.unsupported].concat();
