@@ -739,6 +739,7 @@ impl Engine {
             restarts: record.restarts,
             paused,
             paused_by_user,
+            stopped: record.stopped,
             restarting,
             previous_run: record.previous_run.clone(),
             selinux: record.selinux.clone(),

@@ -166,6 +166,7 @@ impl FakeHost {
                 ports: ports.collect(),
                 volumes: container.volumes(),
                 is_paused: false,
+                was_stopped: false,
                 complaint: matches!(container.state, ObservedState::Running { health: Some(Health::Unhealthy), .. })
                     .then(|| "the ledger is locked".to_owned()),
             };

@@ -95,6 +95,28 @@ fn ctrl_c_says_that_the_release_goes_on_and_an_abort_names_its_migration() {
 }
 
 #[test]
+fn a_migration_that_a_docker_client_stops_has_not_completed() {
+    let (cluster, job) = (cluster(1, 1, &[]), "shop/web-pre-start-1");
+    let step = r#"pre_start: [{command: [sh, -c, 'trap "exit 0" TERM; echo begun; sleep 9999 & wait']}]"#;
+    let path = file(&cluster, step);
+    fs::write(&path, fs::read_to_string(&path).unwrap().replace("stop_grace_period: 0s", "init: false")).unwrap();
+    for command in [&["stop", "--time", "60"][..], &["kill", "--signal", "TERM"]] {
+        cluster.stack_ok(&["deploy", &path, "--detach", "--force"]);
+        let task = cluster.wait_ready(job, 1)[0]["id"].as_str().unwrap().to_owned();
+        cluster.wait("the trap", || cluster.stack_ok(&["logs", &task]).contains("begun").then_some(()).ok_or("none"));
+        let container = crate::standalone::docker(&cluster, "node1", &["ps", "--quiet"]).stdout;
+        let container = String::from_utf8(container).unwrap();
+        assert!(
+            crate::standalone::docker(&cluster, "node1", &[command, &[container.trim()]].concat()).status.success()
+        );
+        let status = cluster.stack(&["rollout", "status", "shop", "--wait"]);
+        assert!(!status.status.success() && text(&status).contains("failed permanently"), "{}", text(&status));
+        assert!(cluster.stack_ok(&["ps", "--all", &task]).contains("stopped by a Docker client"));
+    }
+    cluster.down();
+}
+
+#[test]
 fn every_command_that_stops_a_migration_says_so() {
     let (cluster, job) = (cluster(1, 1, &[]), "shop/web-pre-start-1");
     cluster.stack_ok(&["secret", "create", "key", &cluster.file("old", "1")]);

@@ -50,6 +50,8 @@ pub struct ObservedContainer {
     pub complaint: Option<String>,
     /// Frozen by `docker pause`.
     pub is_paused: bool,
+    /// Its latest run was told to stop, as by `docker stop`.
+    pub was_stopped: bool,
     pub volumes: ObservedVolumes,
 }
 

@@ -141,6 +141,7 @@ mod tests {
             ports: Vec::new(),
             complaint: None,
             is_paused: false,
+            was_stopped: false,
             volumes: Default::default(),
         };
         let mut have = Observed { containers: [(task, container)].into(), ..Observed::default() };

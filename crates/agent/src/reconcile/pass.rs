@@ -41,8 +41,9 @@ impl Pass {
 /// Computes one pass.
 #[must_use]
 pub fn pass(want: &Assignment, have: &Observed, inputs: PlanInputs<'_>) -> Pass {
-    let steps = plan(want, have, inputs);
     let mut memory = inputs.memory.clone();
+    record_stops(want, have, &mut memory);
+    let steps = plan(want, have, PlanInputs { memory: &memory, ..inputs });
     record_exits(want, have, inputs.busy, &mut memory);
     for step in &steps.steps {
         memory.begin(step);
@@ -75,6 +76,14 @@ pub fn pass(want: &Assignment, have: &Observed, inputs: PlanInputs<'_>) -> Pass 
         memory.tasks.get_mut(task).into_iter().for_each(|memory| memory.forget_restarts(&assigned.spec.restart));
     }
     Pass { steps: steps.steps, report, memory, wake_at: steps.wake_at.into_iter().chain(probe_at).chain(scan_at).min() }
+}
+
+/// A job that handles its stop signal exits with 0, and has not done its work.
+fn record_stops(want: &Assignment, have: &Observed, memory: &mut Memory) {
+    for (task, of_task) in &mut memory.tasks {
+        let should_run = want.tasks.get(task).is_some_and(|assigned| assigned.desired == DesiredState::Running);
+        of_task.was_stopped = should_run && have.containers.get(task).is_some_and(|container| container.was_stopped);
+    }
 }
 
 /// Records the exits of containers that should be running. The engine keeps only the latest one, and only until the restart.
@@ -130,6 +139,7 @@ mod tests {
             ports: Vec::new(),
             complaint: None,
             is_paused: false,
+            was_stopped: false,
             volumes: Default::default(),
         };
         let have = Observed { containers: BTreeMap::from([(task, container)]), ..Observed::default() };

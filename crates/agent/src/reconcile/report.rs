@@ -199,6 +199,7 @@ pub(crate) fn end_text(code: i32, out_of_memory: bool, memory: &TaskMemory) -> S
         return "stopped: its host went down".to_owned();
     }
     match code {
+        0 if memory.was_stopped => "stopped by a Docker client".to_owned(),
         0 => "ended with exit code 0".to_owned(),
         129..=192 => format!("ended by signal {}", code - 128),
         code => format!("ended with exit code {code}"),

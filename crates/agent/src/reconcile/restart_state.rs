@@ -82,6 +82,9 @@ pub struct TaskMemory {
     /// The container was stopped for a host shutdown, so its exit counts as a failure regardless of the code.
     #[serde(default)]
     pub ended_with_host: bool,
+    /// The container was told to stop although it should run, so its exit counts as a failure too. Each pass observes it anew.
+    #[serde(skip)]
+    pub was_stopped: bool,
     /// For a sidecar, the start of the partner's run whose namespaces it joined.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub partner_run: Option<Timestamp>,
@@ -131,7 +134,7 @@ impl TaskMemory {
     /// Whether an exit with this code counts as a failure.
     #[must_use]
     pub const fn has_failed(&self, code: i32) -> bool {
-        code != 0 || self.was_unhealthy || self.ended_with_host
+        code != 0 || self.was_unhealthy || self.ended_with_host || self.was_stopped
     }
 
     /// Whether the policy restarts the container after this exit.

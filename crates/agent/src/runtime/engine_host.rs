@@ -401,6 +401,7 @@ fn observed(container: &Container, volumes: ObservedVolumes) -> ObservedContaine
         ports,
         complaint,
         is_paused: container.paused_by_user,
+        was_stopped: container.stopped,
         volumes,
     }
 }

@@ -32,6 +32,7 @@ pub fn container(id: &str, name: &str, state: ContainerState) -> Container {
         restarts: 0,
         paused: false,
         paused_by_user: false,
+        stopped: false,
         restarting: false,
         previous_run: None,
         selinux: None,

@@ -94,6 +94,8 @@ pub struct Container {
     pub paused: bool,
     /// They stay frozen until a user resumes them, unlike during a copy of their volumes.
     pub paused_by_user: bool,
+    /// Its latest run was told to stop, by a stop or by its stop signal.
+    pub stopped: bool,
     /// The container has exited and is waiting to be restarted.
     pub restarting: bool,
     /// How the run before the latest start ended. Failed starts do not count as runs.

@@ -166,12 +166,14 @@ impl Engine {
             pending.abort();
         }
         let record = slot.record();
-        if record.stopped || record.config.restart == RestartPolicy::No {
+        let has_policy = record.config.restart != RestartPolicy::No;
+        if record.stopped || !(has_policy || matches!(slot.current(), ContainerState::Running { .. })) {
             return;
         }
         let record = Record { stopped: true, ..(*record).clone() };
         slot.data.lock().record = Arc::new(record.clone());
-        if let Err(error) = self.save(&record).await {
+        // Without a policy only the agent needs it, which records the exit at once. That is not worth an fsync in every stop.
+        if has_policy && let Err(error) = self.save(&record).await {
             tracing::warn!(container = %record.id, error = stack_faults::full_text(&error), "could not record the manual stop");
         }
     }
