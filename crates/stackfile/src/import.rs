@@ -31,16 +31,7 @@ pub fn import_routes(source: Source<'_>, environment: &Environment) -> Result<Im
     let model = project.to_json();
     let services = services(&model);
     let mut import = translate(&services);
-    for (service, port) in services.iter().flat_map(|service| service.items("ports").map(|port| (service.name, port))) {
-        if ["80", "443"].contains(&text(&port["published"]).as_str()) {
-            import.notes.insert(format!("`{service}` must stop publishing ports 80 and 443 before the first route"));
-            let address =
-                Some(text(&port["host_ip"])).filter(|address| !["", "0.0.0.0", "::"].contains(&address.as_str()));
-            let gap = address
-                .map(|address| format!("`{service}` listens only on {address}; use `allow` or `ingress.listen`"));
-            import.routes.iter_mut().for_each(|route| route.gaps.extend(gap.clone()));
-        }
-    }
+    services.iter().for_each(|service| check_ports(service, &mut import));
     import.notes.extend(disabled_services(source, environment, &project));
     if import.routes.is_empty() && import.untranslated.is_empty() {
         import.notes.insert("found no routes of Traefik, Caddy or nginx-proxy".to_owned());
@@ -51,6 +42,25 @@ pub fn import_routes(source: Source<'_>, environment: &Environment) -> Result<Im
         import.notes.extend(route.notes.iter().cloned());
     }
     Ok(ImportedRoutes { file, notes: import.notes, untranslated: import.untranslated, warnings: project.warnings })
+}
+
+/// The ingress takes ports 80 and 443, on all addresses.
+fn check_ports(service: &Service<'_>, import: &mut Import) {
+    // The entry points of Traefik tell which routes each port has.
+    let is_proxy = caddy::is_proxy(service) || nginx_proxy::is_proxy(service);
+    let name = service.name;
+    for port in service.items("ports") {
+        let [is_taken, is_served] =
+            ["published", "target"].map(|key| ["80", "443"].contains(&text(&port[key]).as_str()));
+        import
+            .notes
+            .extend(is_taken.then(|| format!("`{name}` must stop publishing ports 80 and 443 before the first route")));
+        let address = text(&port["host_ip"]);
+        if (is_taken || (is_proxy && is_served)) && !["", "0.0.0.0", "::"].contains(&address.as_str()) {
+            let gap = format!("`{name}` listens only on {address}; use `allow` or `ingress.listen`");
+            import.routes.iter_mut().for_each(|route| route.gaps.push(gap.clone()));
+        }
+    }
 }
 
 /// Notes for the services with routes whose profiles are not enabled.
@@ -119,6 +129,12 @@ fn comma_separated(list: &str) -> Vec<&str> {
 impl Service<'_> {
     fn labels(&self) -> BTreeMap<String, String> {
         pairs(&self.keys["labels"]).chain(pairs(&self.keys["deploy"]["labels"])).collect()
+    }
+
+    /// Without its registry, owner and tag.
+    fn image_name(&self) -> String {
+        let image = text(&self.keys["image"]);
+        image.rsplit('/').next().and_then(|name| name.split([':', '@']).next()).unwrap_or_default().to_owned()
     }
 
     fn items(&self, key: &str) -> impl Iterator<Item = &Value> {

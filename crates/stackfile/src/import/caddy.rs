@@ -4,11 +4,29 @@ use std::collections::BTreeMap;
 
 use super::{Draft, Import, Service};
 
+const BLOCKS: [&str; 3] = ["handle", "handle_path", "route"];
+
 /// Without the numbers that order and separate directives, as in `0_header_1`.
 fn directive(segment: &str) -> &str {
     let is_number = |text: &str| text.parse::<u32>().is_ok();
     let segment = segment.split_once('_').filter(|(first, _)| is_number(first)).map_or(segment, |(_, rest)| rest);
     segment.rsplit_once('_').filter(|(_, last)| is_number(last)).map_or(segment, |(rest, _)| rest)
+}
+
+pub(super) fn is_proxy(service: &Service<'_>) -> bool {
+    service.image_name() == "caddy-docker-proxy"
+}
+
+/// A route has one path. So a block with a path must have the target of its site, and be its only block.
+fn stray_block<'a>(directives: &[(&'a String, &String)]) -> Option<&'a String> {
+    let is_target =
+        |label: &str| ["reverse_proxy", "redir"].contains(&directive(label.rsplit('.').next().unwrap_or_default()));
+    let (target, _) = directives.iter().find(|(label, _)| is_target(label))?;
+    let is_stray = |label: &str| {
+        let block = label.split('.').nth(1);
+        block.is_some_and(|block| BLOCKS.contains(&directive(block))) && block != target.split('.').nth(1)
+    };
+    directives.iter().map(|(label, _)| *label).find(|label| is_stray(label))
 }
 
 pub(super) fn translate(services: &[Service<'_>], import: &mut Import) {
@@ -58,6 +76,7 @@ fn read(service: &Service<'_>, routes: &mut Vec<Draft>, import: &mut Import) {
                     route.gaps.push(format!("the label {label}"));
                 }
             }
+            route.gaps.extend(stray_block(&directives).map(|label| format!("the block {label} beside its target")));
             routes.push(route);
         }
     }
@@ -66,14 +85,14 @@ fn read(service: &Service<'_>, routes: &mut Vec<Draft>, import: &mut Import) {
 fn apply(route: &mut Draft, label: &str, value: &str) -> Option<()> {
     let path: Vec<&str> = label.split('.').skip(1).map(directive).collect();
     let inner = match path.as_slice() {
-        [block @ ("handle" | "handle_path" | "route")] => {
+        [block] if BLOCKS.contains(block) => {
             set_path(route, value)?;
             if *block == "handle_path" {
                 route.set("strip_path", true);
             }
             return Some(());
         }
-        ["handle" | "handle_path" | "route", rest @ ..] => rest,
+        [block, rest @ ..] if BLOCKS.contains(block) => rest,
         all => all,
     };
     match inner {

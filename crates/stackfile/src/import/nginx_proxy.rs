@@ -10,19 +10,70 @@ const PRIVATE_NETWORKS: [&str; 5] = ["127.0.0.0/8", "10.0.0.0/8", "172.16.0.0/12
 const LABELS: &str = "com.github.nginx-proxy.";
 const INTERNAL_NETWORKS: &str = "/etc/nginx/network_internal.conf";
 const LOGINS: &str = "/etc/nginx/htpasswd";
+const SETTINGS: &str = "/etc/nginx/vhost.d/";
+const CERTIFICATES: &str = "/etc/nginx/certs";
+const ACME_HOSTS: [&str; 2] = ["LETSENCRYPT_HOST", "ACME_HOST"];
+/// Variables of the proxy that apply to each service without its own.
+const DEFAULTS: [&str; 3] = ["HSTS", "HTTPS_METHOD", "SSL_POLICY"];
 
-pub(super) fn translate(services: &[Service<'_>], import: &mut Import) {
-    let mounts = services.iter().flat_map(|service| service.items("volumes"));
-    let targets: Vec<&str> = mounts.filter_map(|mount| mount["target"].as_str()).collect();
-    services.iter().for_each(|service| translate_service(service, &targets, import));
+/// What the files say about nginx-proxy itself.
+struct Proxy<'a> {
+    variables: BTreeMap<String, String>,
+    /// Of the mounts of all services, because the template may run in a container of its own.
+    targets: Vec<&'a str>,
+    has_acme: bool,
 }
 
-/// `targets` are those of the mounts of all services.
-fn translate_service(service: &Service<'_>, targets: &[&str], import: &mut Import) {
-    // The name of a file begins with its host. An empty one is the whole directory.
-    let logins = || targets.iter().filter_map(|target| target.strip_prefix(LOGINS)).map(|rest| rest.trim_matches('/'));
-    let variables: BTreeMap<_, _> =
-        pairs(&service.keys["environment"]).filter(|(_, value)| !value.is_empty()).collect();
+pub(super) fn is_proxy(service: &Service<'_>) -> bool {
+    ["nginx-proxy", "docker-gen"].contains(&service.image_name().as_str())
+}
+
+fn variables(service: &Service<'_>) -> impl Iterator<Item = (String, String)> {
+    pairs(&service.keys["environment"]).filter(|(_, value)| !value.is_empty())
+}
+
+pub(super) fn translate(services: &[Service<'_>], import: &mut Import) {
+    let mounts = ["volumes", "configs", "secrets"].into_iter();
+    let mounts = mounts.flat_map(|key| services.iter().flat_map(move |service| service.items(key)));
+    let proxy = Proxy {
+        variables: services.iter().filter(|service| is_proxy(service)).flat_map(variables).collect(),
+        targets: mounts.filter_map(|mount| mount["target"].as_str()).collect(),
+        has_acme: services.iter().flat_map(variables).any(|(name, _)| ACME_HOSTS.contains(&name.as_str())),
+    };
+    services.iter().for_each(|service| translate_service(service, &proxy, import));
+    let default = proxy.variables.get("DEFAULT_HOST");
+    import
+        .notes
+        .extend(default.map(|host| format!("unknown names no longer reach {host}; that needs a route for `*`")));
+}
+
+impl Proxy<'_> {
+    /// What its files and variables may add to a host.
+    fn gaps(&self, host: &str, is_certified: bool) -> impl Iterator<Item = String> {
+        // The name of a file begins with its host. An empty one is the whole directory.
+        let files = |directory: &'static str| {
+            self.targets.iter().filter_map(move |target| Some(target.strip_prefix(directory)?.trim_matches('/')))
+        };
+        let has_login = files(LOGINS).any(|file| file.is_empty() || file.starts_with(host));
+        let has_settings = files(SETTINGS).any(|file| file.starts_with("default") || file.starts_with(host));
+        let has_client_ca = files(CERTIFICATES).any(|file| file == "ca.crt" || file == format!("{host}.ca.crt"));
+        let has_certificate = !is_certified
+            && files(CERTIFICATES).any(|file| (file.is_empty() && !self.has_acme) || file.starts_with(host));
+        let has_proxy_protocol = self.variables.get("ENABLE_PROXY_PROTOCOL").is_some_and(|value| value != "false");
+        let gaps = [
+            (has_login, format!("{host} may have a login in {LOGINS}; use `basic_auth`")),
+            (has_settings, format!("the settings of {host} in {SETTINGS}")),
+            (has_client_ca, format!("the client certificates of {host}")),
+            (has_certificate, format!("{host} may have a certificate in {CERTIFICATES}; set `tls`")),
+            (has_proxy_protocol, "the variable ENABLE_PROXY_PROTOCOL of nginx-proxy".to_owned()),
+        ];
+        gaps.into_iter().filter_map(|(applies, gap)| applies.then_some(gap))
+    }
+}
+
+fn translate_service(service: &Service<'_>, proxy: &Proxy<'_>, import: &mut Import) {
+    let defaults = proxy.variables.clone().into_iter().filter(|(name, _)| DEFAULTS.contains(&name.as_str()));
+    let variables: BTreeMap<_, _> = defaults.chain(variables(service)).collect();
     let get = |name: &str| variables.get(name).map_or("", String::as_str);
     if variables.contains_key("VIRTUAL_HOST_MULTIPORTS") {
         import.untranslated.insert(format!("{}: the variable VIRTUAL_HOST_MULTIPORTS", service.name));
@@ -38,8 +89,7 @@ fn translate_service(service: &Service<'_>, targets: &[&str], import: &mut Impor
             host.starts_with("*.").then(|| format!("`{host}` matches one label; nginx also matches deeper names")),
         );
         route.notes.extend(route.keys.contains_key("path").then(|| "a path matches only whole segments".to_owned()));
-        let is_certified =
-            ["LETSENCRYPT_HOST", "ACME_HOST"].iter().any(|name| comma_separated(get(name)).contains(&host));
+        let is_certified = ACME_HOSTS.iter().any(|name| comma_separated(get(name)).contains(&host));
         let has_tls = is_certified && get("HTTPS_METHOD") != "nohttps";
         route.set_tls(has_tls);
         match get("HSTS") {
@@ -57,7 +107,7 @@ fn translate_service(service: &Service<'_>, targets: &[&str], import: &mut Impor
                 | ("NETWORK_ACCESS", "external") => {}
                 ("VIRTUAL_PROTO", "https" | "grpcs") => route.set("protocol", "https"),
                 ("VIRTUAL_DEST", "/") => route.set("strip_path", true),
-                ("NETWORK_ACCESS", "internal") if targets.contains(&INTERNAL_NETWORKS) => {
+                ("NETWORK_ACCESS", "internal") if proxy.targets.contains(&INTERNAL_NETWORKS) => {
                     route.gaps.push(format!("the networks in {INTERNAL_NETWORKS}; use `allow`"));
                 }
                 ("NETWORK_ACCESS", "internal") => route.set("allow", PRIVATE_NETWORKS.to_vec()),
@@ -76,9 +126,7 @@ fn translate_service(service: &Service<'_>, targets: &[&str], import: &mut Impor
         route
             .notes
             .push("the logins, certificates and settings in the directories of nginx-proxy were not read".to_owned());
-        if logins().any(|file| file.is_empty() || file.starts_with(host)) {
-            route.gaps.push(format!("{host} may have a login in {LOGINS}; use `basic_auth`"));
-        }
+        route.gaps.extend(proxy.gaps(host, is_certified));
         import.routes.push(route);
     }
 }

@@ -172,8 +172,7 @@ impl<'a> Configuration<'a> {
         let variable =
             |(name, value): (String, String)| Some((name.strip_prefix("TRAEFIK_")?.replace('_', "."), value));
         let flags = arguments.iter().enumerate().filter_map(flag);
-        let image = text(&service.keys["image"]);
-        let mut is_proxy = image.rsplit('/').next().and_then(|name| name.split([':', '@']).next()) == Some("traefik");
+        let mut is_proxy = service.image_name() == "traefik";
         let mut has_files = service
             .items("volumes")
             .chain(service.items("configs"))

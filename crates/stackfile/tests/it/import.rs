@@ -174,8 +174,39 @@ fn a_name_with_a_mounted_login_is_left_out_with_its_wildcard() {
 }
 
 #[test]
+fn the_settings_of_nginx_proxy_apply_to_its_sites() {
+    let file = |proxy: &str, site: &str| {
+        import(&format!(
+            "services:
+  proxy: {{image: 'nginxproxy/nginx-proxy:1.9', {proxy}}}
+  web: {{image: 'a:1', environment: {{VIRTUAL_HOST: a.test, {site}}}}}"
+        ))
+    };
+    let acme = "LETSENCRYPT_HOST: a.test";
+    assert!(file("", acme).contains("hsts"));
+    assert!(!file("environment: {HSTS: 'off'}", acme).contains("hsts"));
+    assert!(!file("volumes: ['/c:/etc/nginx/certs', '/v:/etc/nginx/vhost.d']", acme).contains("untranslated"));
+    for (proxy, reason) in [
+        ("environment: {HTTPS_METHOD: noredirect}", "the variable HTTPS_METHOD"),
+        ("environment: {ENABLE_PROXY_PROTOCOL: 'true'}", "ENABLE_PROXY_PROTOCOL"),
+        ("ports: ['127.0.0.1:8080:80']", "listens only on 127.0.0.1"),
+        ("volumes: ['/c:/etc/nginx/certs']", "may have a certificate"),
+        ("volumes: ['/c:/etc/nginx/certs/ca.crt']", "the client certificates"),
+        ("volumes: ['/v:/etc/nginx/vhost.d/a.test_location']", "the settings of a.test"),
+        ("configs: [{source: users, target: /etc/nginx/htpasswd/a.test}]", "may have a login"),
+    ] {
+        let output = file(proxy, "");
+        assert!(output.starts_with("services: {}") && output.contains(reason), "{output}");
+    }
+}
+
+#[test]
 fn a_difference_in_meaning_is_named() {
     for (keys, expected) in [
+        (
+            "labels: {caddy: b.test, caddy.handle: '/admin/*', caddy.handle.header.X-A: b, caddy.reverse_proxy: '{{upstreams}}'}",
+            "untranslated: b: the block caddy.handle beside",
+        ),
         ("labels: {caddy: b.test, caddy.redir: 'https://a.test{uri}'}", "untranslated: b: the label caddy.redir"),
         ("labels: {caddy: b.test, caddy.redir: 'https://a.test{uri} permanent'}", "https://a.test"),
         ("labels: {caddy: a.test, caddy.reverse_proxy: '/b/* {{upstreams}}'}", "note: `compress` applies to single"),
