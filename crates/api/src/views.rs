@@ -109,6 +109,9 @@ pub struct NodeView {
     pub readiness: Readiness,
     /// When `readiness` last changed.
     pub readiness_since: Timestamp,
+    /// It has not reported since the cluster was restored, so `ready` may be from the backup.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub awaited: bool,
     /// The user's labels.
     pub labels: BTreeMap<String, String>,
     /// The properties that the node reported.

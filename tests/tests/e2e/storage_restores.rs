@@ -269,6 +269,8 @@ fn no_command_returns_to_the_backup_while_a_host_may_run_a_newer_version() {
         deploy(&cluster, "shop", "three", "{}");
         cluster.dev(&["kill", "node2"]);
     });
+    let nodes = must(&cluster, &["node", "ls"]);
+    assert!(nodes.lines().any(|line| line.contains("node2") && line.contains("awaited")), "{nodes}");
     let commands = [
         "rollback shop",
         "rollback shop/db",

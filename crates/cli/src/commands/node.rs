@@ -39,6 +39,7 @@ pub async fn run(session: &Session, command: NodeCommand) -> Result<ExitCode, Fa
                 ],
                 |node| {
                     let state = match node.readiness {
+                        Readiness::Ready if node.awaited => "awaited".to_owned(),
                         Readiness::Ready => "ready".to_owned(),
                         Readiness::Down => format!("down for {}", output::ago(node.readiness_since, now)),
                     };

@@ -72,6 +72,7 @@ pub(super) fn node(state: &State, node: &Node, leader: Option<NodeId>) -> NodeVi
         availability: node.availability,
         readiness: node.readiness,
         readiness_since: node.readiness_since,
+        awaited: state.is_pending(node.id),
         labels: node.labels.clone(),
         description: node.description.clone(),
         tasks: count(tasks.len()),

@@ -16,7 +16,11 @@ type Node = Schemas["NodeView"];
 function State({ node }: { node: Node }) {
   return (
     <>
-      <Badge tone={node.readiness === "ready" ? "good" : "critical"}>{node.readiness}</Badge>{" "}
+      {node.awaited && node.readiness === "ready" ? (
+        <Badge tone="warning">awaited</Badge>
+      ) : (
+        <Badge tone={node.readiness === "ready" ? "good" : "critical"}>{node.readiness}</Badge>
+      )}{" "}
       {node.availability !== "active" && <Badge tone="warning">{node.availability}</Badge>}
     </>
   );
