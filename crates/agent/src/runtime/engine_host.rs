@@ -366,9 +366,9 @@ fn container_id(text: &str) -> Result<ContainerId, StepFailure> {
     text.parse().map_err(|error| StepFailure { message: full_text(&error), may_heal: false })
 }
 
-/// Pure. The last non-empty line, where programs usually print their error after progress output and traces.
+/// Pure. The last line with words, where programs usually print their error after progress output and traces.
 fn last_line(output: &str) -> Option<String> {
-    let line = output.lines().rev().map(str::trim).find(|line| !line.is_empty())?;
+    let line = output.lines().rev().map(str::trim).find(|line| line.contains(char::is_alphanumeric))?;
     let end = line.floor_char_boundary(MAX_EXCERPT_BYTES);
     Some(line[..end].to_owned())
 }

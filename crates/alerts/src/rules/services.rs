@@ -194,7 +194,9 @@ impl Subject<'_> {
             let (task, restarts) = (located(self.state, task), task.status.restarts);
             format!("{task}: {} (it ran for {}; {restarts} restarts so far)", exit.reason, run_time(exit))
         };
-        Some(finding.critical_if(!works && !self.service.spec.mode.is_job()).details(crashes.iter().map(describe)))
+        let since = crashes.iter().filter_map(|(task, _)| Some(task.status.exits.first()?.time)).min();
+        let finding = finding.critical_if(!works && !self.service.spec.mode.is_job());
+        Some(finding.since(since).details(crashes.iter().map(describe)))
     }
 
     fn out_of_memory(&self) -> Option<Finding> {
