@@ -44,3 +44,16 @@ export function command(...parts: (string | number)[]): string {
   const quote = (word: string) => (/^[\w@%+=:,./-]+$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`);
   return ["stack", ...parts].map((part) => quote(String(part))).join(" ");
 }
+
+const formatter = (options: Intl.DateTimeFormatOptions) =>
+  new Intl.DateTimeFormat(undefined, { hourCycle: "h23", ...options }).format;
+const DAY = { month: "short", day: "2-digit" } as const;
+const MINUTE = { hour: "2-digit", minute: "2-digit" } as const;
+const SECOND = { ...DAY, ...MINUTE, second: "2-digit" } as const;
+
+export const moment = formatter({ year: "numeric", ...SECOND, timeZoneName: "short" });
+
+/** For many times in little space. Their page names the `zone` once. */
+export const compact = { day: formatter(DAY), minute: formatter(MINUTE), second: formatter(SECOND) };
+
+export const zone = (): string => new Intl.DateTimeFormat().resolvedOptions().timeZone;

@@ -43,6 +43,7 @@ await inBrowser(async (page) => {
   await shop("dbb", "--detach", "--message", "Move the database");
   await see(page, /release \d+ of shop failed/);
   await see(page, "ended with exit code 3");
+  await see(page.locator(".problem pre"), "cannot reach the database dbb");
   await inspect(page, "overview");
   await follow(page, "Logs");
   await see(page, "cannot reach the database dbb");

@@ -8,8 +8,9 @@ const MARKUP = "<img src=x onerror=alert(1)><b>bold</b>";
 
 const shop = (version: string, ...flags: string[]) => {
   const output = `seq 5000; printf '\\033[31mred\\033[0m 10%%\\r20%%\\n'; echo '${MARKUP}'; httpd -p 80 -h /www`;
+  const error = `sleep 0.2; echo "too long: $(printf 'word %.0s' $(seq 80))end" >&2; sleep 0.2`;
   const web = {
-    command: shell(`${output}; while :; do echo "tick ${version}"; sleep 0.5; done`),
+    command: shell(`${output}; ${error}; while :; do echo "tick ${version}"; sleep 0.5; done`),
     labels: { note: MARKUP },
     "x-stack-ingress": [{ host: "shop.test", port: 80, tls: "internal" }],
     "x-stack-canary": 1,
@@ -75,6 +76,15 @@ await inBrowser(async (page) => {
   await see(page, /^15 of 5,\d+ lines$/);
   await page.reload();
   await see(log.locator("mark"), "499");
+  await see(log, "4989");
+  await inspect(page, "search");
+  await page.getByRole("searchbox").fill("");
+  await page.getByRole("combobox", { name: "Stream" }).selectOption("stderr");
+  await see(page, /^1 line$/);
+  await page.getByRole("button", { name: "Wrap" }).click();
+  await log.locator(".stderr .line").nth(2).waitFor();
+  assert.ok(await log.evaluate((box) => box.scrollWidth <= box.clientWidth));
+  await inspect(page, "wrapped");
   const saved = page.waitForEvent("download");
   await page.getByRole("button", { name: "Download" }).click();
   const text = readFileSync(await (await saved).path(), "utf8");
@@ -107,7 +117,8 @@ await inBrowser(async (page) => {
     ["volumes", "/volumes", /ago on node/],
     ["certificates", "/certificates", "valid"],
     ["alerts", "/alerts", "undelivered"],
-    ["events", "/events", "shop/db"],
+    ["events", "/events", /\d\d:\d\d:\d\d (UTC|GMT|[A-Z]{2,4}T)/],
+    ["failures", "/events?q=warning", "shop/report"],
     ["audit", "/audit", "rollout"],
     ["missing", `/stacks/${encodeURIComponent(MARKUP)}`, "The request failed"],
   ] as const) {
@@ -116,7 +127,11 @@ await inBrowser(async (page) => {
     await inspect(page, name);
   }
 
+  await open("/stacks/shop/logs?service=db");
+  await see(page, "No output yet");
+
   await open("/");
+  await see(page.locator(".problem pre"), "no data");
   await confirm(page, "Silence shop/report", "stack alert silence shop/report --kind job_failed --for 2h", "2");
   await see(page, "The silence ends");
 

@@ -1,10 +1,11 @@
 import type { ComponentChildren } from "preact";
 import { useMemo, useState } from "preact/hooks";
 import type { Schemas } from "../api/client";
-import { counted } from "../format";
+import { counted, zone } from "../format";
 import { useParameter } from "../router";
-import { Empty, Search, Select } from "../ui/layout";
-import { download, useLogs } from "./source";
+import { Empty, Loading, Search, Select } from "../ui/layout";
+import { search } from "./buffer";
+import { download, useLogs, useSilence } from "./source";
 import { pattern, plain } from "./text";
 import { Viewer } from "./Viewer";
 
@@ -13,6 +14,17 @@ const TAILS: [string, string][] = [
   ["", "Last 1,000 lines of each task"],
   ["10000", "Last 10,000 lines"],
   ["100000", "Last 100,000 lines"],
+];
+const STREAMS: [string, string][] = [
+  ["", "Both streams"],
+  ["stdout", "Standard output"],
+  ["stderr", "Standard error"],
+];
+const DEFAULT_CONTEXT = 2;
+const CONTEXTS: [string, string][] = [
+  ["0", "Only matches"],
+  ["", `${DEFAULT_CONTEXT} lines around`],
+  ["20", "20 lines around"],
 ];
 
 interface Props {
@@ -27,15 +39,26 @@ interface Props {
 
 export function Logs({ name, selection, tasks, children }: Props) {
   const [[query], [tail, setTail]] = [useParameter("q"), useParameter("tail")];
+  const [[stream, setStream], [context, setContext]] = [useParameter("stream"), useParameter("context")];
+  const [wrap, setWrap] = useParameter("wrap");
   const [saving, setSaving] = useState<string[] | "running">([]);
   const started = tasks.filter((task) => task.container && task.phase !== "lost");
   const newest = started.toSorted((one, other) => other.created_at - one.created_at).slice(0, MAX_TASKS);
   const { lines, errors } = useLogs(newest, selection, Number.parseInt(tail, 10) || 1000);
-  const search = useMemo(() => (query ? pattern(query) : undefined), [query]);
+  const isSilent = useSilence(newest, lines.length > 0);
+  const wanted = useMemo(() => (query ? pattern(query) : undefined), [query]);
+  const chosen = useMemo(() => (stream ? lines.filter((line) => line.stream === stream) : lines), [lines, stream]);
+  const around = context ? Number.parseInt(context, 10) || 0 : DEFAULT_CONTEXT;
   const found = useMemo(
-    () => (search ? lines.filter((line) => search.test(plain(line.text))) : lines),
-    [lines, search],
+    () => wanted && search(chosen, (line) => wanted.test(plain(line.text)), around),
+    [chosen, wanted, around],
   );
+  const shown = found?.lines ?? chosen;
+  const whyEmpty = () => {
+    if (chosen.length) return `No line contains “${query}”`;
+    if (lines.length) return "No line is of this stream";
+    return started.length ? "No output yet" : "No container has started";
+  };
   const save = () => {
     setSaving("running");
     download(name, started).then(setSaving);
@@ -48,7 +71,12 @@ export function Logs({ name, selection, tasks, children }: Props) {
       <div class="toolbar">
         {children}
         <Select label="Lines" value={tail} options={TAILS} onChange={setTail} />
+        <Select label="Stream" value={stream} options={STREAMS} onChange={setStream} />
         <Search label="Search" />
+        {query && <Select label="Context" value={context} options={CONTEXTS} onChange={setContext} />}
+        <button type="button" aria-pressed={wrap !== ""} onClick={() => setWrap(wrap ? "" : "yes")}>
+          Wrap
+        </button>
         <button type="button" onClick={save} disabled={saving === "running" || !started.length}>
           {saving === "running" ? "Downloading…" : "Download"}
         </button>
@@ -61,21 +89,22 @@ export function Logs({ name, selection, tasks, children }: Props) {
           {warnings.length > 3 && `And ${warnings.length - 3} more.`}
         </div>
       )}
-      {found.length ? (
-        <Viewer key={`${selection} ${tail} ${query}`} lines={found} search={search} />
+      {shown.length ? (
+        <Viewer
+          key={`${selection} ${tail} ${stream} ${query}`}
+          lines={shown}
+          search={wanted}
+          afterGap={found?.afterGap}
+          wraps={wrap !== ""}
+        />
+      ) : lines.length || isSilent || !started.length ? (
+        <Empty title={whyEmpty()}>New lines appear here.</Empty>
       ) : (
-        <Empty
-          title={
-            lines.length ? `No line contains “${query}”` : started.length ? "No output yet" : "No container has started"
-          }
-        >
-          New lines appear here.
-        </Empty>
+        <Loading />
       )}
       <p class="note">
-        {search
-          ? `${found.length.toLocaleString("en")} of ${counted(lines.length, "line")}`
-          : counted(lines.length, "line")}
+        <span>{`${found ? `${found.matches.toLocaleString("en")} of ` : ""}${counted(chosen.length, "line")}`}</span>.
+        Times are in {zone()}. A bar marks standard error.
       </p>
     </>
   );

@@ -1,6 +1,6 @@
 // Reads the logs of tasks.
 
-import { useEffect, useMemo } from "preact/hooks";
+import { useEffect, useMemo, useState } from "preact/hooks";
 import { asApiError, request, type Schemas, urlOf } from "../api/client";
 import { follow, jsonLines } from "../api/socket";
 import { taskName } from "../format";
@@ -14,6 +14,7 @@ type LogRecord = Schemas["LogLine"];
 
 const MAX_LINES = 200_000;
 const FLUSH_INTERVAL = 120;
+const SILENCE_DELAY = 500;
 
 const logPath = (task: string, query: object) => urlOf("/v1/tasks/{task}/logs", { path: { task }, query });
 
@@ -86,16 +87,37 @@ export function useLogs(tasks: Task[], selection: string, tail: number) {
   return useStore(reader.state);
 }
 
+/** Reads without following. `lines` gets what has arrived, also after an error. */
+export async function readLines(task: Task, query: object, lines: Line[] = []): Promise<Line[]> {
+  const [parse, join] = [jsonLines<LogRecord>(), joiner(taskName(task))];
+  const body = (await request("get", logPath(task.id, query))).body?.getReader();
+  for (let chunk = await body?.read(); chunk?.value; chunk = await body?.read()) {
+    for (const line of join(parse(chunk.value))) lines.push(line);
+  }
+  return lines;
+}
+
+/** Whether the tasks are known to have no output. A stream without lines looks like one that has yet to begin. */
+export function useSilence(tasks: Task[], hasLines: boolean): boolean {
+  const ids = tasks.map(({ id }) => id).join();
+  const [silent, setSilent] = useState("");
+  useEffect(() => {
+    if (hasLines) return;
+    const timer = setTimeout(async () => {
+      const last = await Promise.all(tasks.map((task) => readLines(task, { tail: 1 }).catch(() => [])));
+      if (!last.flat().length) setSilent(ids);
+    }, SILENCE_DELAY);
+    return () => clearTimeout(timer);
+  }, [ids, hasLines]);
+  return silent === ids;
+}
+
 /** Saves everything that the hosts have. Returns why the logs of some tasks are missing. */
 export async function download(name: string, tasks: Task[]): Promise<string[]> {
   const [lines, errors]: [Line[], string[]] = [[], []];
   for (const task of tasks) {
-    const [parse, join] = [jsonLines<LogRecord>(), joiner(taskName(task))];
     try {
-      const body = (await request("get", logPath(task.id, {}))).body?.getReader();
-      for (let chunk = await body?.read(); chunk?.value; chunk = await body?.read()) {
-        for (const line of join(parse(chunk.value))) lines.push(line);
-      }
+      await readLines(task, {}, lines);
     } catch (error) {
       errors.push(`The download lacks lines of ${taskName(task)}: ${asApiError(error).message}`);
     }

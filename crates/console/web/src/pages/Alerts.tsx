@@ -8,6 +8,8 @@ import { Await, Empty, Page, Section } from "../ui/layout";
 import { Table } from "../ui/Table";
 import { Badge, Note, When } from "../ui/text";
 
+const rank = ({ problem }: Schemas["Alert"]) => (problem.severity === "critical" ? 0 : 1);
+
 function Receivers({ receivers }: { receivers: Schemas["ReceiverView"][] }) {
   return (
     <Section title="Receivers">
@@ -51,7 +53,7 @@ export function Alerts() {
           <>
             <Table
               label="Open alerts"
-              rows={open}
+              rows={open.toSorted((one, other) => rank(one) - rank(other))}
               id={({ id }) => id}
               empty={
                 <Empty title="No alert is open">{`An alert opens when a problem has lasted for ${duration(settings.delay ?? 0)}.`}</Empty>

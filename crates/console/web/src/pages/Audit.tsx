@@ -1,4 +1,5 @@
 import { useGet } from "../api/live";
+import { moment } from "../format";
 import { links, useParameter } from "../router";
 import { Await, Empty, Page, Search, Select } from "../ui/layout";
 import { Table } from "../ui/Table";
@@ -33,7 +34,7 @@ export function Audit() {
               text={({ actor, action, stack, detail }) => [actor, action, stack, detail].join(" ")}
               empty={<Empty title="No entries" />}
               columns={[
-                ["Time", ({ time }) => <span class="nowrap">{new Date(time).toLocaleString()}</span>],
+                ["Time", ({ time }) => <span class="nowrap">{moment(time)}</span>],
                 ["Who", ({ actor }) => actor],
                 [
                   "Kind",

@@ -2,10 +2,11 @@ import { useEffect, useState } from "preact/hooks";
 import { type Schemas, urlOf } from "../api/client";
 import { useGet } from "../api/live";
 import { follow } from "../api/socket";
-import { counted, taskName, words } from "../format";
+import { counted, moment, taskName, words } from "../format";
 import { links, withQuery } from "../router";
 import { Empty, Loading, Search } from "../ui/layout";
 import { Table } from "../ui/Table";
+import { Badge } from "../ui/text";
 
 type Event = Schemas["EventView"];
 
@@ -15,6 +16,8 @@ interface Row {
   subject: string;
   href?: string;
   text: string;
+  /** One event cannot tell whether a fault is critical. */
+  severity?: "warning";
 }
 
 /** As many as a controller keeps. */
@@ -33,25 +36,42 @@ function describe(event: Event): Omit<Row, "id" | "time"> {
         subject: event.service,
         href: links.service(event.service),
         text: because(`update ${words(event.state)}`, event.reason),
+        severity: event.state === "started" || event.state === "completed" ? undefined : "warning",
       };
     case "task": {
-      const state = [event.phase, event.ready && "ready", event.restarts > 0 && counted(event.restarts, "restart")];
+      const phase = event.phase === "running" && event.exit_code != null ? "exited" : event.phase;
+      const state = [phase, event.ready && "ready", event.restarts > 0 && counted(event.restarts, "restart")];
       const text = `${taskName(event)} on ${event.node_name}: ${state.filter(Boolean).join(", ")}`;
-      return { subject: event.service, href: links.service(event.service), text: because(text, event.message) };
+      return {
+        subject: event.service,
+        href: links.service(event.service),
+        text: because(text, event.message),
+        severity:
+          ["failed", "rejected", "lost"].includes(phase) || (phase === "exited" && event.exit_code)
+            ? "warning"
+            : undefined,
+      };
     }
     case "node":
-      return { subject: event.name, href: links.host(event.name), text: `host ${event.action}` };
+      return {
+        subject: event.name,
+        href: links.host(event.name),
+        text: `host ${event.action}`,
+        severity: event.action === "down" ? "warning" : undefined,
+      };
     case "backup":
       return {
         subject: event.volume,
         href: withQuery("/volumes", { q: event.volume }),
         text: because(`backup ${event.problem ? "failed" : "completed"}`, event.problem),
+        severity: event.problem ? "warning" : undefined,
       };
     case "cluster_backup":
       return {
         subject: event.node,
         href: links.host(event.node),
         text: because(`backup of the cluster ${event.problem ? "failed" : "completed"}`, event.problem),
+        severity: event.problem ? "warning" : undefined,
       };
     case "secret":
     case "config":
@@ -87,12 +107,19 @@ export function Events({ stack }: { stack?: string }) {
         label="Events"
         rows={rows}
         id={({ id }) => id}
-        text={({ subject, text }) => `${subject} ${text}`}
+        text={({ subject, text, severity = "" }) => `${subject} ${text} ${severity}`}
         empty={hasBegun ? <Empty title="No events yet" /> : <Loading />}
         columns={[
-          ["Time", ({ time }) => <span class="nowrap">{new Date(time).toLocaleString()}</span>],
+          ["Time", ({ time }) => <span class="nowrap">{moment(time)}</span>],
           ["Subject", ({ subject, href }) => (href ? <a href={href}>{subject}</a> : subject)],
-          ["Event", ({ text }) => text],
+          [
+            "Event",
+            ({ text, severity }) => (
+              <>
+                {severity && <Badge tone={severity}>{severity}</Badge>} {text}
+              </>
+            ),
+          ],
         ]}
       />
     </>

@@ -7,7 +7,7 @@ import { links } from "../router";
 import { useStore } from "../store";
 import { Await, Empty, Page, Section } from "../ui/layout";
 import { Prose } from "../ui/text";
-import { ProblemCard } from "./Problem";
+import { ProblemCards } from "./Problem";
 import { ReleaseCard } from "./Release";
 
 function Tile({ label, href, ready, total }: { label: string; href: string; ready?: number; total: number }) {
@@ -28,9 +28,7 @@ function Problems({ status }: { status: Schemas["StatusView"] }) {
   if (status.problems.length) {
     return (
       <Section title={counted(status.problem_count, "problem")}>
-        {status.problems.map((view) => (
-          <ProblemCard key={view.problem.key} view={view} />
-        ))}
+        <ProblemCards views={status.problems} />
         {more > 0 && <p class="note">And {more} more.</p>}
       </Section>
     );

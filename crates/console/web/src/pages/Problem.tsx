@@ -1,9 +1,18 @@
 import { silence } from "../actions";
 import type { Schemas } from "../api/client";
 import { useRights } from "../api/rights";
+import { LastOutput } from "../logs/LastOutput";
 import { links, withQuery } from "../router";
 import { ActionButton } from "../ui/confirm";
 import { Badge, Prose, When } from "../ui/text";
+
+type View = Schemas["ProblemView"];
+
+/** Each takes two requests, one of them to a host. */
+const MAX_OUTPUTS = 5;
+const WITH_OUTPUT = ["crash_loop", "job_failed", "release_failed"];
+/** The button beside it does the same. */
+const LOGS_HINT = /^`stack logs \S+` shows its output$/;
 
 function destination({ kind, subject, service }: Schemas["Problem"]): string {
   switch (kind) {
@@ -26,7 +35,18 @@ function destination({ kind, subject, service }: Schemas["Problem"]): string {
   }
 }
 
-export function ProblemCard({ view: { problem, alerted_at, silenced_until } }: { view: Schemas["ProblemView"] }) {
+export function ProblemCards({ views }: { views: View[] }) {
+  const crashes = views.filter(({ problem }) => WITH_OUTPUT.includes(problem.kind)).slice(0, MAX_OUTPUTS);
+  return (
+    <>
+      {views.map((view) => (
+        <ProblemCard key={view.problem.key} view={view} hasOutput={crashes.includes(view)} />
+      ))}
+    </>
+  );
+}
+
+function ProblemCard({ view: { problem, alerted_at, silenced_until }, hasOutput }: { view: View; hasOutput: boolean }) {
   const [may, since] = [useRights(), Math.min(problem.since ?? Infinity, alerted_at ?? Infinity)];
   const affected = (problem.consequences ?? []).map(({ summary }) => `Affected: ${summary}`);
   const lines = [...(problem.details ?? []), ...affected, ...(problem.omitted ? [`And ${problem.omitted} more.`] : [])];
@@ -46,10 +66,9 @@ export function ProblemCard({ view: { problem, alerted_at, silenced_until } }: {
           </li>
         ))}
       </ul>
+      {hasOutput && problem.service && <LastOutput service={problem.service} />}
       <footer>
-        <span class="note">
-          <Prose text={problem.hint} />
-        </span>
+        <span class="note">{!LOGS_HINT.test(problem.hint) && <Prose text={problem.hint} />}</span>
         <div class="actions">
           {problem.service && (
             <a class="button" href={links.service(problem.service, "logs")}>

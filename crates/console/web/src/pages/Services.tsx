@@ -7,22 +7,27 @@ import { links, splitKey } from "../router";
 import { ActionButton } from "../ui/confirm";
 import { Empty, Section } from "../ui/layout";
 import { Table } from "../ui/Table";
-import { Badge, Facts, labels, Note } from "../ui/text";
+import { Badge, Facts, labels, Note, type Tone } from "../ui/text";
 import { Tasks } from "./Tasks";
 
 type Service = Schemas["ServiceView"];
 
-function State({ service }: { service: Service }) {
-  if (service.removing) return <Badge tone="neutral">removing</Badge>;
-  if (service.stopped) return <Badge tone="neutral">stopped</Badge>;
-  if (service.schedule) return <Badge tone="neutral">scheduled</Badge>;
-  if (service.failed) return <Badge tone="critical">failed</Badge>;
-  if (service.update)
-    return <Badge tone={service.update.startsWith("rolling") ? "busy" : "warning"}>{service.update}</Badge>;
-  if (service.converged && !service.job && service.desired && !service.ready)
-    return <Badge tone="neutral">completed</Badge>;
-  if (service.converged) return <Badge tone="good">{service.job ? "complete" : "running"}</Badge>;
-  return service.unplaced ? <Badge tone="warning">pending</Badge> : <Badge tone="busy">not ready</Badge>;
+function state(service: Service): [Tone, string] {
+  if (service.removing) return ["neutral", "removing"];
+  if (service.stopped) return ["neutral", "stopped"];
+  if (service.schedule) return ["neutral", "scheduled"];
+  if (service.failed) return ["critical", "failed"];
+  if (service.update) return [service.update.startsWith("rolling") ? "busy" : "warning", service.update];
+  if (service.converged && !service.job && service.desired && !service.ready) return ["neutral", "completed"];
+  if (service.converged) return ["good", service.job ? "complete" : "running"];
+  return service.unplaced ? ["warning", "pending"] : ["busy", "not ready"];
+}
+
+/** A service with a problem has the colour of its card. */
+function State({ service, problems }: { service: Service; problems: Schemas["ProblemView"][] }) {
+  const [tone, text] = state(service);
+  const own = problems.filter(({ problem }) => problem.service === service.key).map(({ problem }) => problem.severity);
+  return <Badge tone={own.includes("critical") ? "critical" : (own[0] ?? tone)}>{text}</Badge>;
 }
 
 function Actions({ service: { key, mode, desired, stopped, schedule, removing } }: { service: Service }) {
@@ -71,9 +76,10 @@ interface Props {
   selected: string;
   services: Service[];
   tasks: Schemas["TaskView"][];
+  problems: Schemas["ProblemView"][];
 }
 
-export function Services({ stack, selected, services, tasks }: Props) {
+export function Services({ stack, selected, services, tasks, problems }: Props) {
   const may = useRights();
   const specs = useGet("/v1/stacks/{stack}", { path: { stack } }, { every: 30_000 }).data?.spec.services;
   const spec = selected && services.length ? specs?.[selected] : undefined;
@@ -96,7 +102,7 @@ export function Services({ stack, selected, services, tasks }: Props) {
             "State",
             (service) => (
               <>
-                <State service={service} />
+                <State service={service} problems={problems} />
                 <Note>{service.unplaced?.reason ?? service.update_reason}</Note>
               </>
             ),

@@ -12,7 +12,7 @@ import { Await, Empty, Page, Select } from "../ui/layout";
 import { lazy } from "../ui/lazy";
 import { Events } from "./Events";
 import { History } from "./History";
-import { ProblemCard } from "./Problem";
+import { ProblemCards } from "./Problem";
 import { ReleaseCard } from "./Release";
 import { Services } from "./Services";
 import { problemsOf, StackState } from "./Stacks";
@@ -62,9 +62,7 @@ function Content({ name, tab, problems, status }: Props & { status: Schemas["Sta
       return (
         <>
           {(own.length > 0 || release?.outcome === "in_progress") && <h2 class="hidden">State</h2>}
-          {own.map((view) => (
-            <ProblemCard key={view.problem.key} view={view} />
-          ))}
+          <ProblemCards views={own} />
           {release?.outcome === "in_progress" && (
             <ReleaseCard
               stack={name}
@@ -78,6 +76,7 @@ function Content({ name, tab, problems, status }: Props & { status: Schemas["Sta
             selected={service}
             services={status.services.filter(({ key }) => isSelected(key))}
             tasks={tasks}
+            problems={own}
           />
         </>
       );

@@ -1,6 +1,7 @@
 import { useEffect, useRef } from "preact/hooks";
 import Plot from "uplot";
 import type { Schemas } from "../api/client";
+import { compact, zone } from "../format";
 import { useStore } from "../store";
 import { colour, isDark } from "../theme";
 
@@ -20,8 +21,6 @@ export interface ChartProps {
 }
 
 const DAY = 86_400_000;
-const CLOCK = new Intl.DateTimeFormat(undefined, { hour: "2-digit", minute: "2-digit" });
-const DATE = new Intl.DateTimeFormat(undefined, { month: "short", day: "numeric" });
 const POWERS_OF_TWO = Array.from({ length: 50 }, (_, power) => 2 ** power);
 const HEIGHT = 180;
 const FONT = "11px system-ui, sans-serif";
@@ -88,12 +87,15 @@ export function Chart(props: ChartProps) {
           ...axis,
           size: 26,
           space: 70,
-          values: (_, ticks, __, ___, step) => ticks.map((step < DAY ? CLOCK : DATE).format),
+          values: (_, ticks, __, ___, step) => ticks.map(step < DAY ? compact.minute : compact.day),
         },
         { ...axis, size: 64, incrs: binary ? POWERS_OF_TWO : undefined, values: (_, ticks) => ticks.map(format) },
       ],
       series: [
-        { value: (_, time) => (time == null ? "–" : `${DATE.format(time)} ${CLOCK.format(time)}`) },
+        {
+          label: `Time (${zone()})`,
+          value: (_, time) => (time == null ? "–" : `${compact.day(time)} ${compact.minute(time)}`),
+        },
         ...series.map(
           ([label, , name], index): Plot.Series => ({
             label,

@@ -1,5 +1,5 @@
 import type { ComponentChildren } from "preact";
-import { duration, now } from "../format";
+import { duration, moment, now } from "../format";
 
 export type Tone = "good" | "warning" | "critical" | "busy" | "neutral";
 
@@ -15,7 +15,7 @@ export function Prose({ text }: { text: string }) {
 export function When({ time }: { time: number }) {
   const [date, age] = [new Date(time), now() - time];
   return (
-    <time dateTime={date.toISOString()} title={date.toLocaleString()}>
+    <time dateTime={date.toISOString()} title={moment(time)}>
       {age > -2000 ? `${duration(age)} ago` : `in ${duration(-age)}`}
     </time>
   );
