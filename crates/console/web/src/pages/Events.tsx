@@ -39,17 +39,16 @@ function describe(event: Event): Omit<Row, "id" | "time"> {
         severity: event.state === "started" || event.state === "completed" ? undefined : "warning",
       };
     case "task": {
-      const phase = event.phase === "running" && event.exit_code != null ? "exited" : event.phase;
+      // It may wait for its restart, or run again since its exit.
+      const hasCrashed = event.phase === "running" && !event.ready && Boolean(event.exit_code);
+      const phase = hasCrashed ? "not ready" : event.phase;
       const state = [phase, event.ready && "ready", event.restarts > 0 && counted(event.restarts, "restart")];
       const text = `${taskName(event)} on ${event.node_name}: ${state.filter(Boolean).join(", ")}`;
       return {
         subject: event.service,
         href: links.service(event.service),
         text: because(text, event.message),
-        severity:
-          ["failed", "rejected", "lost"].includes(phase) || (phase === "exited" && event.exit_code)
-            ? "warning"
-            : undefined,
+        severity: hasCrashed || ["failed", "rejected", "lost"].includes(phase) ? "warning" : undefined,
       };
     }
     case "node":
