@@ -19,6 +19,8 @@ const ENABLED: &str = "/sys/module/apparmor/parameters/enabled";
 const PROFILES: &str = "/sys/kernel/security/apparmor/profiles";
 /// Compiles a profile and loads it into the kernel.
 const PARSER: &str = "apparmor_parser";
+/// Where it looks for the files that a profile names.
+const INCLUDES: &str = "/etc/apparmor.d";
 /// Searched in addition to `PATH`, which sometimes lacks the sbin directories.
 const PARSER_DIRECTORIES: [&str; 3] = ["/usr/sbin", "/sbin", "/usr/local/sbin"];
 
@@ -198,7 +200,8 @@ fn load_default(parser: &Path) -> Result<(), String> {
     // `NAME (MODE)`, or just `unconfined`.
     let own = own.trim_end_matches(['\n', '\0']);
     let own = own.rsplit_once(" (").map_or(own, |(name, _)| name);
-    let text = default_profile(Some(own).filter(|own| !own.is_empty()));
+    let has_abi = Path::new(INCLUDES).join(profile::ABI).is_file();
+    let text = default_profile(Some(own).filter(|own| !own.is_empty()), has_abi);
     // Skip the cache, which may be read-only. Replace the profile, which another version of the daemon may have loaded.
     let mut child = Command::new(parser)
         .args(["--skip-cache", "--replace"])

@@ -11,6 +11,9 @@ const DOCKERS_DEFAULT: &str = "docker-default";
 /// AppArmor's name for having no profile.
 pub const UNCONFINED: &str = "unconfined";
 
+/// The feature set that the default profile is written for. In later ones, `network` no longer permits Unix sockets.
+pub const ABI: &str = "abi/3.0";
+
 /// The profile that a container requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RequestedProfile<'a> {
@@ -56,13 +59,14 @@ fn all_but(root: &str, kept: &str, others: &str, rights: &str) -> String {
     rules
 }
 
-/// The text of the default profile. It includes no host files, so it is identical everywhere. `daemon` is this
-/// process's own profile, if any, which must be allowed to send signals.
+/// The text of the default profile. `daemon` is this process's own profile, if any, which must be allowed to send signals.
+/// `has_abi` says whether the host has [`ABI`], which AppArmor 2 lacks.
 ///
 /// The profile is a second line of defence behind namespaces, capabilities, and masked and read-only paths. So it
 /// allows broad classes of operations and denies the escape routes: mounts, kernel settings and kernel memory.
 #[must_use]
-pub fn default_profile(daemon: Option<&str>) -> String {
+pub fn default_profile(daemon: Option<&str>, has_abi: bool) -> String {
+    let abi = if has_abi { format!("abi <{ABI}>,\n\n") } else { String::new() };
     let mut senders = vec!["unconfined".to_owned()];
     senders.extend(
         daemon
@@ -75,7 +79,7 @@ pub fn default_profile(daemon: Option<&str>) -> String {
     // The container only sees its own cgroups.
     let sys = all_but("/sys/", "fs/cgroup", "", "wklx");
     format!(
-        "profile {DEFAULT_PROFILE} flags=(attach_disconnected,mediate_deleted) {{
+        "{abi}profile {DEFAULT_PROFILE} flags=(attach_disconnected,mediate_deleted) {{
   capability,
   file,
   network,
@@ -135,7 +139,13 @@ mod tests {
     }
 
     #[test]
+    fn the_profile_names_its_feature_set_if_the_host_has_it() {
+        assert_eq!(default_profile(None, true), format!("abi <abi/3.0>,\n\n{}", default_profile(None, false)));
+    }
+
+    #[test]
     fn the_profile_names_who_may_send_signals() {
+        let default_profile = |daemon| default_profile(daemon, false);
         insta::assert_snapshot!(default_profile(None));
         assert_eq!(default_profile(Some("unconfined")), default_profile(None));
         assert!(default_profile(Some("/usr/bin/stackd")).contains("signal (receive) peer=\"/usr/bin/stackd\","));
