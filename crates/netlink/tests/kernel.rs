@@ -449,6 +449,7 @@ fn foreign_chain_is_amended() {
         table: "filter".to_owned(),
         name: "FORWARD".to_owned(),
         drops_forwarded: true,
+        drops_input: false,
     };
     assert_eq!(socket.chains().unwrap(), std::slice::from_ref(&chain));
     let rule = Rule { conditions: vec![Condition::Input("stack0".to_owned())], action: Action::Accept };

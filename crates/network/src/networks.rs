@@ -472,7 +472,8 @@ impl Networks {
             let with_ipv6 = state.bridges().filter(|network| network.ipv6.is_some());
             (with_ipv4.map(named).collect(), with_ipv6.map(named).collect())
         };
-        for warning in kernel::open_firewalls(&self.config.table, &bridges, &bridges6)? {
+        let links = kernel::OwnLinks { bridges: &bridges, bridges6: &bridges6, tunnels: &[] };
+        for warning in kernel::open_firewalls(&self.config.table, links)? {
             self.warn(warning);
         }
         Ok(())

@@ -157,3 +157,41 @@ services:
     });
     cluster.down();
 }
+
+#[test]
+fn networks_work_behind_a_firewall_that_admits_only_the_other_hosts() {
+    let cluster = crate::cluster(2, 1, &[]);
+    let peers = ["node1", "node2"].map(|host| cluster.host(host).address.to_string()).join(", ");
+    let open = "type filter hook input priority 0; policy drop; iif lo accept; ct state established accept;";
+    for host in ["node1", "node2"] {
+        // As ufw does, with `allow from HOST`. The client of this test needs the API.
+        let rules = format!(
+            "table ip filter {{ chain INPUT {{ {open} ip saddr {{ {peers} }} accept; iifname != \"stack*\" tcp dport 4600 accept; }}; }}; \
+             table ip6 filter {{ chain INPUT {{ {open} }}; }}"
+        );
+        on_host(&cluster, host, &["nft", &rules]).unwrap();
+    }
+    let doctor = || {
+        let output = cluster.stack(&["doctor"]);
+        (output.status.success(), text(&output))
+    };
+    for is_encrypted in [false, true] {
+        let web = "image: 'busybox:test', command: [httpd, -f], stop_grace_period: 0s, deploy: {mode: global}";
+        let project = format!(
+            "name: s{is_encrypted}\nservices: {{web: {{{web}}}}}\nnetworks: {{default: {{x-stack-encrypted: {is_encrypted}}}}}"
+        );
+        cluster.stack_ok(&["deploy", &cluster.file("app.yml", &project)]);
+        cluster.wait("tasks that respond to the other host", || match doctor() {
+            (true, _) => Ok(()),
+            (false, report) => Err(report),
+        });
+    }
+    // Only iptables has a place for our rules.
+    let rules = format!("table inet filter {{ chain input {{ {open} meta nfproto ipv4 accept; }}; }}");
+    on_host(&cluster, "node2", &["nft", &rules]).unwrap();
+    let (is_fine, report) = doctor();
+    assert!(!is_fine && report.contains("nft add rule inet filter input iifname"), "{report}");
+    on_host(&cluster, "node2", &["nft", "add rule inet filter input iifname \"stackw*\" accept"]).unwrap();
+    cluster.wait("the advised rule to work", || Some(doctor()).filter(|(is_fine, _)| !is_fine).map_or(Ok(()), Err));
+    cluster.down();
+}

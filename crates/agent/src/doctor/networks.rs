@@ -6,9 +6,10 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use futures::future::join_all;
+use futures::future::{join_all, select_ok};
 use stack_api::examination::{Finding, Verdict};
 use stack_model::NodeId;
+use stack_model::network::{EndpointState, NetworkEndpoint};
 
 use crate::reconcile::networks::HostNetworks;
 
@@ -20,15 +21,26 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 struct NetworkPeer<'a> {
     network: &'a str,
     address: IpAddr,
+    /// One of its ready tasks. The host's own address is behind its input firewall, unlike those of containers.
+    task: Option<IpAddr>,
+    is_encrypted: bool,
 }
 
-/// Pure. One overlay address for each other host that shares a network with this one.
+/// Pure. The overlay addresses of each other host that shares a network with this one.
 fn places<'a>(networks: &'a HostNetworks, others: &BTreeMap<NodeId, SocketAddr>) -> BTreeMap<NodeId, NetworkPeer<'a>> {
     let mut places = BTreeMap::new();
     for (network, document) in networks.assigned.keys().filter_map(|name| Some((name, networks.whole(name)?.1))) {
         for (node, host) in document.hosts.iter().filter(|(node, _)| others.contains_key(node)) {
             if let Some(address) = host.addresses.first() {
-                places.entry(*node).or_insert(NetworkPeer { network, address: *address });
+                let serves = |task: &&NetworkEndpoint| task.node == *node && task.state == EndpointState::Serving;
+                let task = || document.endpoints.values().find(serves)?.addresses.first().copied();
+                // More can block an encrypted network than a plain one.
+                let rank = |peer: &NetworkPeer<'_>| (peer.task.is_some(), peer.is_encrypted);
+                let peer =
+                    NetworkPeer { network, address: *address, task: task(), is_encrypted: !host.keys.is_empty() };
+                if places.get(node).is_none_or(|known| rank(known) < rank(&peer)) {
+                    places.insert(*node, peer);
+                }
             }
         }
     }
@@ -40,8 +52,9 @@ pub(crate) async fn examine(networks: &HostNetworks, others: &BTreeMap<NodeId, S
     let places = places(networks, others);
     let tried = join_all(places.iter().filter_map(|(node, place)| {
         let daemon = others.get(node)?;
-        let target = SocketAddr::new(place.address, daemon.port());
-        Some(async move { (place, daemon, reach(target).await) })
+        let targets = [place.address].into_iter().chain(place.task);
+        let probes = targets.map(|address| Box::pin(reach(SocketAddr::new(address, daemon.port()))));
+        Some(async move { (place, daemon, select_ok(probes).await.map(drop)) })
     }));
     let tried = tried.await;
     if tried.is_empty() {
@@ -51,7 +64,14 @@ pub(crate) async fn examine(networks: &HostNetworks, others: &BTreeMap<NodeId, S
         .iter()
         .filter_map(|(place, daemon, outcome)| {
             let error = outcome.as_ref().err()?;
-            let NetworkPeer { network, address } = place;
+            let NetworkPeer { network, address, task, is_encrypted } = place;
+            let hint = match (task, is_encrypted) {
+                (None, _) => "allow direct traffic between the hosts on the overlay UDP port, without NAT. If that is open, the host's \
+                     input firewall may drop only this probe: it has no task to respond instead",
+                (_, false) => "allow direct traffic between the hosts on the overlay UDP port, without NAT",
+                (_, true) => "allow the UDP ports of WireGuard between the hosts, and the input from its interfaces, as with \
+                     `nft add rule inet filter input iifname '\"stackw*\"' accept`",
+            };
             Some(Finding::of(
                 "containers",
                 Verdict::Failure,
@@ -59,7 +79,7 @@ pub(crate) async fn examine(networks: &HostNetworks, others: &BTreeMap<NodeId, S
                     "the host at {daemon} does not respond at {address} on network `{network}` ({error}): \
                      containers on the two hosts cannot reach each other"
                 ),
-                "allow direct traffic between the hosts on the overlay UDP port, without NAT",
+                hint,
             ))
         })
         .collect();

@@ -51,7 +51,12 @@ pub fn close(cluster: &Cluster) -> Result<(), WiringError> {
     let mark = mark(cluster);
     let rules = connection.rules(Family::Ip, TABLE).map_err(failed(what))?;
     let ours = rules.iter().filter(|rule| rule.chain == CHAIN && rule.comment == mark).map(|rule| rule.handle);
-    let chain =
-        ListedChain { family: Family::Ip, table: TABLE.to_owned(), name: CHAIN.to_owned(), drops_forwarded: true };
+    let chain = ListedChain {
+        family: Family::Ip,
+        table: TABLE.to_owned(),
+        name: CHAIN.to_owned(),
+        drops_forwarded: true,
+        drops_input: false,
+    };
     connection.amend(&chain, &ours.collect::<Vec<_>>(), &[]).map_err(failed(what))
 }

@@ -63,6 +63,8 @@ mod chain {
     pub const TYPE: u16 = 7;
     pub const HOOK_NUMBER: u16 = 1;
     pub const HOOK_PRIORITY: u16 = 2;
+    /// The input hook.
+    pub const INPUT: u32 = 1;
     /// The forward hook.
     pub const FORWARD: u32 = 2;
 }
@@ -121,6 +123,8 @@ pub struct ListedChain {
     pub name: String,
     /// The chain is on the forward hook and has a drop policy.
     pub drops_forwarded: bool,
+    /// The same for the input hook.
+    pub drops_input: bool,
 }
 
 /// A rule listed by the kernel.
@@ -250,12 +254,13 @@ fn read_chain(body: &[u8]) -> Option<ListedChain> {
     let rest = body.get(HEADER..)?;
     let number = |value: &[u8]| at(value, 0).map(u32::from_be_bytes);
     let hook = find(rest, chain::HOOK).and_then(|hook| find(hook, chain::HOOK_NUMBER)).and_then(number);
-    let policy = find(rest, chain::POLICY).and_then(number);
+    let drops = find(rest, chain::POLICY).and_then(number) == Some(lowering::DROP.unsigned_abs());
     Some(ListedChain {
         family,
         table: text_of(find(rest, TABLE)?),
         name: text_of(find(rest, chain::NAME)?),
-        drops_forwarded: hook == Some(chain::FORWARD) && policy == Some(lowering::DROP.unsigned_abs()),
+        drops_forwarded: drops && hook == Some(chain::FORWARD),
+        drops_input: drops && hook == Some(chain::INPUT),
     })
 }
 

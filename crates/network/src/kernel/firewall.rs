@@ -1,7 +1,7 @@
 //! Coexistence with other firewalls on the host, such as Docker's.
 //!
 //! An `accept` in our table does not override a `drop` in another. If the iptables chain has a drop policy, accept
-//! rules for our bridges are appended after all explicit rules. Other tables only cause a warning.
+//! rules for our bridges and tunnels are appended after all explicit rules. Other tables only cause a warning.
 
 use stack_netlink::nftables::{Action, Condition, Family, ListedChain, ListedRule, Nftables, Rule};
 
@@ -10,25 +10,38 @@ use super::{KernelError, RulesSocket, refused};
 /// The table in which iptables-nft keeps its forwarding rules.
 const TABLE: &str = "filter";
 const CHAIN: &str = "FORWARD";
+const INPUT: &str = "INPUT";
 
 /// The comment that marks our rules in a foreign chain.
 fn mark(table: &str, bridge: &str, direction: &str) -> String {
     format!("{table}: {direction} {bridge}")
 }
 
-/// Allows exactly these bridges through each address family's firewall. Returns warnings about chains that still block
+/// The interfaces that other firewalls must let through.
+#[derive(Debug, Clone, Copy)]
+pub struct OwnLinks<'a> {
+    pub bridges: &'a [String],
+    /// The bridges with IPv6.
+    pub bridges6: &'a [String],
+    /// Their packets are input of the host, from IPv6 addresses that no rule of an operator names. Our own table filters them.
+    pub tunnels: &'a [String],
+}
+
+/// Allows exactly these links through each address family's firewall. Returns warnings about chains that still block
 /// them.
-pub fn open_firewalls(table: &str, bridges: &[String], bridges6: &[String]) -> Result<Vec<String>, KernelError> {
-    open_firewalls_by(&*RulesSocket::open(None)?, table, bridges, bridges6)
+pub fn open_firewalls(table: &str, links: OwnLinks<'_>) -> Result<Vec<String>, KernelError> {
+    open_firewalls_by(&*RulesSocket::open(None)?, table, links)
 }
 
 pub(super) fn open_firewalls_by(
     connection: &Nftables,
     table: &str,
-    bridges: &[String],
-    bridges6: &[String],
+    OwnLinks { bridges, bridges6, tunnels }: OwnLinks<'_>,
 ) -> Result<Vec<String>, KernelError> {
     let chains = connection.chains().map_err(refused(|| "list the nftables chains".to_owned()))?;
+    if chains.iter().any(|chain| *chain == of_iptables(Family::Ip6, INPUT)) {
+        let_through(connection, &of_iptables(Family::Ip6, INPUT), table, tunnels)?;
+    }
     let mut warnings = Vec::new();
     for chain in chains.into_iter().filter(|chain| chain.drops_forwarded && chain.table != table) {
         let concerned: Vec<String> = match chain.family {
@@ -39,7 +52,7 @@ pub(super) fn open_firewalls_by(
             }
         };
         if is_of_iptables(&chain) {
-            let_through(connection, chain.family, table, &concerned)?;
+            let_through(connection, &chain, table, &concerned)?;
         } else if !concerned.is_empty() {
             warnings.push(format!(
                 "the nftables chain `{} {} {}` drops forwarded packets; containers have no connectivity unless it \
@@ -52,6 +65,17 @@ pub(super) fn open_firewalls_by(
         }
     }
     Ok(warnings)
+}
+
+/// A chain of iptables with a drop policy.
+fn of_iptables(family: Family, name: &str) -> ListedChain {
+    ListedChain {
+        family,
+        table: TABLE.to_owned(),
+        name: name.to_owned(),
+        drops_forwarded: name == CHAIN,
+        drops_input: name == INPUT,
+    }
 }
 
 fn is_of_iptables(chain: &ListedChain) -> bool {
@@ -90,40 +114,41 @@ impl Firewalls {
     }
 }
 
-fn let_through(connection: &Nftables, family: Family, table: &str, bridges: &[String]) -> Result<(), KernelError> {
-    let present = our_rules(connection, family, table)?;
+fn let_through(connection: &Nftables, chain: &ListedChain, table: &str, links: &[String]) -> Result<(), KernelError> {
+    let present = our_rules(connection, chain, table)?;
     let accept = |condition| Rule { conditions: vec![condition], action: Action::Accept };
-    let desired: Vec<(Rule, String)> = bridges
+    let desired: Vec<(Rule, String)> = links
         .iter()
-        .flat_map(|bridge| {
-            [("from", Condition::Input(bridge.clone())), ("to", Condition::Output(bridge.clone()))]
-                .map(|(direction, condition)| (accept(condition), mark(table, bridge, direction)))
+        .flat_map(|link| {
+            let to = chain.drops_forwarded.then(|| ("to", Condition::Output(link.clone())));
+            let directions = [("from", Condition::Input(link.clone()))].into_iter().chain(to);
+            directions.map(move |(direction, condition)| (accept(condition), mark(table, link, direction)))
         })
         .collect();
     let is_wanted = |rule: &&ListedRule| desired.iter().any(|(_, mark)| rule.comment == *mark);
     let gone: Vec<u64> = present.iter().filter(|rule| !is_wanted(rule)).map(|rule| rule.handle).collect();
     let new: Vec<(Rule, String)> =
         desired.iter().filter(|(_, mark)| !present.iter().any(|rule| rule.comment == *mark)).cloned().collect();
-    let chain = ListedChain { family, table: TABLE.to_owned(), name: CHAIN.to_owned(), drops_forwarded: true };
-    let amended = connection.amend(&chain, &gone, &new);
-    amended.map_err(refused(|| format!("allow container traffic in `{family} {TABLE} {CHAIN}`")))
+    let amended = connection.amend(chain, &gone, &new);
+    amended.map_err(refused(|| format!("allow container traffic in `{} {TABLE} {}`", chain.family, chain.name)))
 }
 
-fn our_rules(connection: &Nftables, family: Family, table: &str) -> Result<Vec<ListedRule>, KernelError> {
+fn our_rules(connection: &Nftables, chain: &ListedChain, table: &str) -> Result<Vec<ListedRule>, KernelError> {
+    let family = chain.family;
     let listed = connection.rules(family, TABLE);
     let mut rules = listed.map_err(refused(|| format!("list the nftables table `{family} {TABLE}`")))?;
     rules.retain(|rule| {
         let rest = rule.comment.strip_prefix(table);
-        rule.chain == CHAIN && rest.is_some_and(|rest| rest.starts_with(": from ") || rest.starts_with(": to "))
+        rule.chain == chain.name && rest.is_some_and(|rest| rest.starts_with(": from ") || rest.starts_with(": to "))
     });
     Ok(rules)
 }
 
-/// Removes our rules from the foreign chain, regardless of its current policy.
+/// Removes our rules from the foreign chains, regardless of their current policy.
 pub fn close_firewalls(table: &str) -> Result<(), KernelError> {
     let connection = RulesSocket::open(None)?;
-    for family in [Family::Ip, Family::Ip6] {
-        let_through(&connection, family, table, &[])?;
+    for (family, name) in [(Family::Ip, CHAIN), (Family::Ip6, CHAIN), (Family::Ip6, INPUT)] {
+        let_through(&connection, &of_iptables(family, name), table, &[])?;
     }
     Ok(())
 }

@@ -167,8 +167,8 @@ impl Rules {
 
     /// [`open_firewalls`](super::open_firewalls) through this socket. Closing another one right after a change would delay
     /// the next change by an RCU grace period.
-    pub fn open_firewalls(&self, table: &str, bridges: &[String]) -> Result<Vec<String>, KernelError> {
-        super::firewall::open_firewalls_by(&self.socket, table, bridges, bridges)
+    pub fn open_firewalls(&self, table: &str, links: super::OwnLinks<'_>) -> Result<Vec<String>, KernelError> {
+        super::firewall::open_firewalls_by(&self.socket, table, links)
     }
 
     /// Removes a table and its contents, if it exists.

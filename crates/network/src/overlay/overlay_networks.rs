@@ -26,7 +26,10 @@ use super::request::{OverlayConfig, OverlayEndpoint, OverlayNetwork, Overlays};
 use super::rules::{host_table, udp_backends};
 use super::state::{KernelState, kernel_state, port_name};
 use crate::KernelError;
-use crate::kernel::{Rules, close_firewalls, flush_stale_flows, flush_unreplied_flows, open_firewalls, open_in};
+use crate::encryption::Slot;
+use crate::kernel::{
+    OwnLinks, Rules, close_firewalls, flush_stale_flows, flush_unreplied_flows, open_firewalls, open_in,
+};
 use crate::udp_flows::UdpBackends;
 
 /// How often to check for external changes. A check costs a few milliseconds.
@@ -272,9 +275,13 @@ impl Overlay {
         self.route_subnets(work, &connection, &possible, &attached, failures);
         if !possible.networks.is_empty() {
             let bridges: Vec<String> = want.bridges.keys().cloned().collect();
+            let is_encrypted = possible.networks.values().any(|network| network.encrypted);
+            let tunnels = Slot::BOTH.map(|slot| slot.link(&self.config.prefix));
+            let links =
+                OwnLinks { bridges: &bridges, bridges6: &bridges, tunnels: if is_encrypted { &tunnels } else { &[] } };
             let opened = match &work.host_table {
-                Some(host) => host.rules.open_firewalls(&self.config.table, &bridges),
-                None => open_firewalls(&self.config.table, &bridges, &bridges),
+                Some(host) => host.rules.open_firewalls(&self.config.table, links),
+                None => open_firewalls(&self.config.table, links),
             };
             match opened {
                 Ok(warnings) => warnings.iter().for_each(|warning| tracing::debug!("{warning}")),
