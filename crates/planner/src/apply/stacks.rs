@@ -215,6 +215,7 @@ fn store_stack(state: &mut State, deploy: Deploy, entry: &Entry) -> Result<Appli
         history::note(state, &name, before.as_ref(), entry, new_version);
     }
     secrets::adopt(state, &name);
+    history::take_over(state, &name);
     networks::sweep(state);
     secrets::sweep(state);
     Ok(changed(state))

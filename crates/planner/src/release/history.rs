@@ -10,9 +10,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use stack_model::node::{PROTOCOL_0_2, PROTOCOL_0_4};
 use stack_model::release::ReleaseOutcome;
-use stack_model::spec::{Image, ServiceSpec};
+use stack_model::spec::{Image, NetworkSpec, ServiceSpec};
 use stack_model::swarm::AS_SENT;
-use stack_model::{ContentId, FileKind, RequestId, ServiceName, StackName, StackSpec, Timestamp};
+use stack_model::{ContentId, FileKind, RequestId, ServiceName, SharedFile, StackName, StackSpec, Timestamp};
 
 use crate::command::Entry;
 use crate::release::Release;
@@ -82,6 +82,36 @@ pub(crate) fn note(state: &mut State, name: &StackName, before: Option<&Stack>, 
         stack.versions = versions;
     }
     trim(state, name);
+}
+
+/// Makes the networks and files that a stack has taken over its own in earlier versions too, which could not be restored otherwise.
+pub(crate) fn take_over(state: &mut State, name: &StackName) {
+    let Some(stack) = state.stacks.get(name).filter(|_| state.controllers_support(PROTOCOL_0_4)) else { return };
+    let mut versions = stack.versions.clone();
+    for spec in versions.iter_mut().filter_map(|version| version.spec.as_mut()) {
+        let old = Arc::clone(spec);
+        for (key, network) in old.networks.iter().filter(|(_, network)| network.external) {
+            let full = name.full_name(network.name.as_ref(), key);
+            if let Some(own) = state.networks.get(&full).filter(|one| one.stack.as_ref() == Some(name)) {
+                let own = NetworkSpec { name: Some(full), ..NetworkSpec::clone(&own.spec) };
+                Arc::make_mut(spec).networks.insert(key.clone(), own);
+            }
+        }
+        for kind in [FileKind::Secret, FileKind::Config] {
+            for (key, file) in old.files(kind).iter().filter(|(_, file)| file.external) {
+                let (full, mut present) = (file.name.as_ref().unwrap_or(key), stack.spec.files(kind).iter());
+                if !state.files(kind).contains_key(full)
+                    && present.any(|(key, own)| !own.external && name.full_name(own.name.as_ref(), key) == *full)
+                {
+                    let own = SharedFile { name: Some(full.clone()), external: false, ..file.clone() };
+                    Arc::make_mut(spec).files_mut(kind).insert(key.clone(), own);
+                }
+            }
+        }
+    }
+    if let Some(stack) = state.stacks.get_mut(name) {
+        stack.versions = versions;
+    }
 }
 
 /// Drops a stack's oldest versions until it is within the count and size limits. The latest release and the rollback target

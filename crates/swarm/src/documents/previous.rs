@@ -41,15 +41,17 @@ pub fn restore_references(
     task: &TaskSpec,
 ) -> Result<(), SwarmError> {
     let versions = state.stacks.get(&stack.name).into_iter().flat_map(|stored| stored.versions.iter().rev());
+    let versions = versions.filter_map(|version| version.spec.as_deref());
     for key in task.volumes.keys() {
-        if let Some(volume) = versions.clone().find_map(|version| version.spec.as_ref()?.volumes.get(key)) {
+        if let Some(volume) = versions.clone().find_map(|earlier| earlier.volumes.get(key)) {
             stack.volumes.entry(key.clone()).or_insert_with(|| volume.clone());
         }
     }
     // Entries added by Docker clients use their full name as the key.
     for name in spec.networks.keys().filter(|key| task.networks.contains_key(*key)) {
         let external = || NetworkSpec { name: Some(name.clone()), external: true, ..NetworkSpec::default() };
-        stack.networks.entry(name.clone()).or_insert_with(external);
+        let own = versions.clone().find_map(|earlier| earlier.networks.get(name)).filter(|one| !one.external);
+        stack.networks.entry(name.clone()).or_insert_with(|| own.cloned().unwrap_or_else(external));
     }
     for file in &task.files {
         let external = || SharedFile {
@@ -59,7 +61,10 @@ pub fn restore_references(
             content: state.files(file.kind).get(&file.name).map(|stored| stored.content.clone()),
             ..SharedFile::default()
         };
-        let named = stack.files_mut(file.kind).entry(file.reference.source.clone()).or_insert_with(external);
+        let mut earlier = versions.clone().filter_map(|earlier| earlier.files(file.kind).get(&file.reference.source));
+        let own = earlier.find(|one| !one.external && one.content.as_ref() == Some(&file.content));
+        let entry = stack.files_mut(file.kind).entry(file.reference.source.clone());
+        let named = entry.or_insert_with(|| own.cloned().unwrap_or_else(external));
         if named.content.as_ref() != Some(&file.content) {
             return Err(SwarmError::Conflict(format!(
                 "{} {} was changed or removed since that version: create it again, or use `stack rollback {}`",
