@@ -105,13 +105,14 @@ fn with_definitions(stack: &Stack) -> Stack {
 }
 
 /// Marks the definitions that have succeeded with 0 replicas, if they have failed in a later release with more, or if they have
-/// never had any and would get those of a scaling.
+/// never had any and would get those of a scaling. A rollback to such a one is marked too.
 fn mark_untried(stack: &mut Stack) {
     let spec_of = |version: &Version| version.spec.clone().unwrap_or_else(|| stack.spec.clone());
     let all: Vec<_> = stack.versions.iter().map(|version| (version.clone(), spec_of(version))).collect();
     let count = |spec: &StackSpec, name: &ServiceName| spec.services.get(name)?.mode.slots();
     let Some(released) = stack.latest_release().map(|(version, _)| spec_of(version)) else { return };
     let is_scaled = |name| count(&stack.spec, name) > Some(0) && count(&stack.spec, name) != count(&released, name);
+    let mut disproved = BTreeSet::new();
     for (version, (_, own)) in stack.versions.iter_mut().zip(&all) {
         let Some(release) = &mut version.release else { continue };
         for name in own.services.keys().filter(|name| count(own, name) == Some(0)) {
@@ -122,7 +123,10 @@ fn mark_untried(stack: &mut Stack) {
             };
             let mut later = alike.clone().filter(|(later, _)| later.revision > version.revision);
             let has_failed = later.any(|(later, _)| later.release.as_ref().is_some_and(disproves));
-            if (has_failed && release.kind != ReleaseKind::Rollback && release.services.contains(name))
+            if has_failed && release.kind != ReleaseKind::Rollback && release.services.contains(name) {
+                disproved.insert((version.revision, name));
+            }
+            if disproved.contains(&(release.target.unwrap_or(version.revision), name))
                 || (is_scaled(name) && !alike.any(|(_, spec)| count(spec, name) > Some(0)))
             {
                 release.unproven.insert(name.clone());
@@ -190,11 +194,9 @@ pub fn choose(stack: &Stack, scope: Scope<'_>) -> Option<Choice> {
     };
     let mut targets = beside_failures.clone().filter_map(|one| overlaid(stack, &history, one, &history.failures(one)));
     let target = targets.find(|target| may_be_current || !is_present(target) || is_repeated(target));
-    let target = target.unwrap_or_else(|| Target {
-        revision: found.revision,
-        replicas: replicas(stack, &history, found),
-        overlay: None,
-    });
+    let whole = Target { revision: found.revision, replicas: replicas(stack, &history, found), overlay: None };
+    // If nothing is left of the later release, its revision would mislead.
+    let target = target.filter(|one| is_repeated(one) || one.spec(stack) != whole.spec(stack)).unwrap_or(whole);
     if is_repeated(&target) {
         return Some(Choice::Repeated(target.revision));
     }

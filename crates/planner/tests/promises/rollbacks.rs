@@ -703,15 +703,19 @@ fn a_forced_update_after_a_scaling_is_no_version_to_return_to() {
 fn a_version_that_has_only_succeeded_without_replicas_is_skipped_after_its_failure() {
     let (web, version) =
         (key("app/web").service, |image, count| stack("app", [("web", service(image).replicas(count))]));
-    for scope in [Scope::Stack, Scope::Service(&web)] {
+    for (scope, atomic) in [Scope::Stack, Scope::Service(&web)].into_iter().flat_map(|one| [(one, false), (one, true)])
+    {
         let mut cluster = deployed(1, version("web:1", 1));
+        let good = app(&cluster).revision;
         cluster.deploy(version("web:bad", 0));
         cluster.settle_over_time();
-        cluster.deploy(version("web:bad", 1));
+        release(&mut cluster, version("web:bad", 1), None, ReleaseOptions { atomic, ..Default::default() }).unwrap();
         end_newest(&mut cluster, "app/web", Phase::Failed);
         cluster.settle_over_time();
-        assert!(roll_back(&mut cluster, scope));
+        assert!(roll_back(&mut cluster, scope), "{scope:?} {atomic}");
         assert_eq!(running(&mut cluster), ["web:1"]);
+        assert_eq!(app(&cluster).latest_release().unwrap().1.target, Some(good));
+        assert!(!roll_back(&mut cluster, scope), "{scope:?} {atomic}");
     }
 }
 
