@@ -58,7 +58,14 @@ pub(super) fn add(state: &State, now: Timestamp, findings: &mut BTreeMap<String,
             if now.since(ended_at) >= DAY && !is_stuck {
                 continue;
             }
-            ("failed and was rolled back", "correct it, and deploy again".to_owned())
+            let is_new =
+                |service: &stack_planner::Service| service.version == revision && !service.rollout.is_rolled_back();
+            if release.outcome != ReleaseOutcome::RolledBack && state.services_of(name).any(|(_, one)| is_new(one)) {
+                let hint = format!("correct it, and deploy again; `stack rollback {name}` undoes the rest");
+                ("failed and was rolled back in part", hint)
+            } else {
+                ("failed and was rolled back", "correct it, and deploy again".to_owned())
+            }
         } else {
             let is_paused = service.is_some_and(|service| service.rollout.has_failed() && !service.stopped);
             let is_broken = findings.contains_key(&service_key(&failed))

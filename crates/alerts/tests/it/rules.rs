@@ -572,6 +572,19 @@ fn a_second_total_outage_is_sent_and_the_alert_follows_its_problem() {
 }
 
 #[test]
+fn a_release_whose_other_services_stay_is_rolled_back_only_in_part() {
+    let version = |web, api| {
+        let web = service(web).start_first().on_failure(stack_model::spec::FailureAction::Rollback);
+        stack("shop", [("web", web), ("api", service(api))])
+    };
+    let mut watched = Watched::with(1, version("web:1", "api:1"));
+    let revision = watched.cluster.deploy(version("web:2", "api:2")).revision;
+    watched.cluster.decide();
+    crash(&mut watched.cluster, "shop/web", 5, false);
+    assert_eq!(watched.heal(100), [format!("warning: release {revision} of shop failed and was rolled back in part")]);
+}
+
+#[test]
 fn each_failed_release_is_sent() {
     let version = |image| {
         stack("shop", [("web", service(image).start_first().on_failure(stack_model::spec::FailureAction::Rollback))])
