@@ -14,5 +14,6 @@ pub(super) fn of_stack(
     origin: Option<&Origin>,
 ) -> Vec<String> {
     let sees = |volume: &str| context.sees_object(state, ObjectKind::Volume, volume);
-    stack_impact::data_warnings::of_stack(state, version, origin, &sees)
+    let lost = stack_impact::data_warnings::of_stack(state, version, origin, &sees);
+    [lost, super::ingress_checks::opened_addresses(state, version.0)].concat()
 }

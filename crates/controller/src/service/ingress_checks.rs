@@ -147,6 +147,26 @@ pub(super) fn keep_authenticators(state: &State, stack: &StackName, new: Option<
     Ok(())
 }
 
+fn foreign_wildcards<'a>(state: &'a State, stack: &StackName) -> Vec<&'a IngressRoute> {
+    let foreign = state.ingress.routes().filter(|(key, _, route)| key.stack != *stack && route.host.starts_with('*'));
+    foreign.map(|(.., route)| route).collect()
+}
+
+/// Pure. Warnings about protected addresses that fall to another stack. No task of the release holds that up.
+pub(super) fn opened_addresses(state: &State, spec: &StackSpec) -> Vec<String> {
+    let wildcards = foreign_wildcards(state, &spec.name);
+    let opened = state.ingress.of_stack(&spec.name).flat_map(|(_, routed)| &routed.routes).filter_map(|old| {
+        let all = routes_of(spec).chain(wildcards.iter().copied());
+        let new = ingress::serving_route_as(all, &old.host, &old.path, old.is_tcp())?;
+        let rule = new.lost_rule(old).filter(|_| wildcards.contains(&new))?;
+        let (wildcard, url) = (&new.host, old.url());
+        Some(format!(
+            "the route `{wildcard}` of another stack gets {url} at once, without `{rule}`, even if the release fails"
+        ))
+    });
+    opened.collect()
+}
+
 /// Pure. Rejects a change of some services that would hand a protected path to the open route of another one. No stack file asks for
 /// that result.
 pub(super) fn check_partial(
@@ -154,9 +174,7 @@ pub(super) fn check_partial(
     spec: &StackSpec,
     is_changed: impl Fn(&ServiceName) -> bool,
 ) -> Result<(), Failure> {
-    let foreign =
-        state.ingress.routes().filter(|(key, _, route)| key.stack != spec.name && route.host.starts_with('*'));
-    let wildcards: Vec<&IngressRoute> = foreign.map(|(.., route)| route).collect();
+    let wildcards = foreign_wildcards(state, &spec.name);
     for (key, _, old) in state.ingress.routes().filter(|(key, ..)| key.stack == spec.name && is_changed(&key.service)) {
         let all = routes_of(spec).chain(wildcards.iter().copied());
         let new = ingress::serving_route_as(all, &old.host, &old.path, old.is_tcp());

@@ -243,6 +243,12 @@ fn the_removal_of_one_service_neither_opens_nor_closes_a_protected_site() {
     }
     docker.refuses("service rm shop_login", "needs `shop/login` and its route");
     docker.refuses("service rm shop_web", "`*.test` of another stack would serve http://shop.test");
+    let renamed = format!("name: shop\nservices: {{login: {login}, web: {}}}", web.replace("shop.test", "new.test"));
+    let plan = namespaced::text(&cluster.stack(&["plan", &cluster.file("app.yml", &renamed)]));
+    assert!(
+        plan.contains("`*.test` of another stack gets http://shop.test/ at once, without `forward_auth`"),
+        "{plan}"
+    );
     docker.ok("service rm old_any shop_web shop_login");
     cluster.down();
 }
@@ -300,5 +306,34 @@ fn a_forced_update_takes_a_new_local_image_unless_a_rollback_has_undone_it() {
     assert_eq!(forced().trim(), "good");
     publish("mended");
     assert_eq!(forced().trim(), "mended");
+    cluster.down();
+}
+
+#[test]
+fn the_version_of_a_docker_client_returns_after_its_network_and_secret_were_taken_over() {
+    let cluster = cluster(1, 1, &[]);
+    let docker = Docker::on(&cluster, "node1");
+    let file = |secret: &str, command: &str| {
+        std::fs::write(cluster.scratch().join("key"), secret).unwrap();
+        let web = format!("image: 'busybox:test', command: {command}, secrets: [key], stop_grace_period: 0s");
+        let rollout = "deploy: {update_config: {monitor: 1s}, rollback_config: {monitor: 100ms}}";
+        cluster.file("shop.yml", &format!("services: {{web: {{{web}, {rollout}}}}}\nsecrets: {{key: {{file: ./key}}}}"))
+    };
+    let assert_restored = || {
+        cluster.stack_ok(&["rollout", "status", "shop", "--wait"]);
+        assert_eq!(cluster.stack_ok(&["exec", "shop/web", "cat", "/run/secrets/key"]).trim(), "old");
+    };
+    file("old", "[sleep, '9999']");
+    docker.ok(DEPLOY);
+    assert!(!cluster.stack(&["deploy", &file("new", "['false']"), "--name", "shop", "--atomic"]).status.success());
+    assert_eq!(cluster.stack_ok(&["exec", "shop/web", "cat", "/run/secrets/key"]).trim(), "old");
+    for undo in ["shop", "shop/web", "docker"] {
+        cluster.stack_ok(&["deploy", &file("new", "[sleep, '8888']"), "--name", "shop"]);
+        match undo {
+            "docker" => docker.ok("service rollback -q shop_web"),
+            scope => cluster.stack_ok(&["rollback", scope]),
+        };
+        assert_restored();
+    }
     cluster.down();
 }
