@@ -111,8 +111,7 @@ pub fn admit(route: &Route, origin: Origin) -> Result<(), Rejection> {
     if !allow.is_empty() && !allow.iter().any(|network| network.contains(&origin.client)) {
         return Err(Rejection(StatusCode::FORBIDDEN, "your address may not use this route"));
     }
-    let closed =
-        Rejection(StatusCode::SERVICE_UNAVAILABLE, "this route is closed, because its access rules cannot be applied");
+    let closed = Rejection(StatusCode::SERVICE_UNAVAILABLE, "this route is closed; the status of its cluster says why");
     route.options.is_open.then_some(()).ok_or(closed)
 }
 

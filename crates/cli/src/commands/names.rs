@@ -254,7 +254,10 @@ impl NameTarget {
 /// Adds a "did you mean" hint to a not-found error.
 pub fn suggest<'a>(failure: Failure, written: &str, candidates: impl IntoIterator<Item = &'a str>) -> Failure {
     match did_you_mean(written, candidates) {
-        Some(meant) if failure.code == ExitCode::NotFound => failure.with_hint(format!("did you mean `{meant}`?")),
+        // If the name exists, something else was not found.
+        Some(meant) if failure.code == ExitCode::NotFound && meant != written => {
+            failure.with_hint(format!("did you mean `{meant}`?"))
+        }
         _ => failure,
     }
 }

@@ -32,6 +32,11 @@ struct Configuration<'a> {
     services: &'a [Service<'a>],
 }
 
+/// A key, or the remark that stands in for one.
+fn setting(key: &str) -> String {
+    if key.contains(' ') { key.to_owned() } else { format!("`{key}`") }
+}
+
 fn is_true(value: &str) -> bool {
     value.eq_ignore_ascii_case("true") || value == "1"
 }
@@ -153,7 +158,7 @@ impl<'a> Configuration<'a> {
                     let differs =
                         settings.insert(key.to_owned(), value.clone()).is_some_and(|earlier| earlier != value);
                     if owner.name != service.name && (differs || kind != "middlewares") {
-                        settings.insert(format!("a second definition in {}", service.name), String::new());
+                        settings.insert(format!("a second definition, in `{}`,", service.name), String::new());
                     }
                 }
                 _ if DISCOVERY.iter().any(|start| label.starts_with(start)) => {}
@@ -299,7 +304,7 @@ impl<'a> Configuration<'a> {
             "tls.passthrough",
         ];
         let unknown = router.keys().filter(|key| !known.contains(&key.as_str()) && !key.starts_with("tls.domains"));
-        route.gaps.extend(unknown.map(|key| format!("`{key}` of its router")));
+        route.gaps.extend(unknown.map(|key| format!("{} of its router", setting(key))));
         route
     }
 }
@@ -341,7 +346,7 @@ fn load_balancer(route: &mut Draft, service: &Service<'_>, settings: &Settings) 
             (key, _) if key.starts_with("healthcheck") => {
                 route.notes.push(format!("give `{}` a `healthcheck` instead of Traefik's", service.name))
             }
-            _ => route.gaps.push(format!("`{key}` of its service")),
+            _ => route.gaps.push(format!("{} of its service", setting(key))),
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::{Configuration, Settings, is_true};
+use super::{Configuration, Settings, is_true, setting};
 use crate::import::{Draft, comma_separated, number, text};
 
 /// Chains can form a loop.
@@ -59,9 +59,9 @@ pub(super) fn apply_all(configuration: &Configuration<'_>, protocol: &str, list:
         let mut unread = Unread { kind, settings: settings.clone() };
         pending.extend(settings.get("chain.middlewares").into_iter().flat_map(|list| comma_separated(list)).rev());
         match apply(configuration, name, &mut unread, route) {
-            Some(()) => {
-                route.gaps.extend(unread.settings.keys().map(|key| format!("`{key}` of the middleware `{name}`")))
-            }
+            Some(()) => route
+                .gaps
+                .extend(unread.settings.keys().map(|key| format!("{} of the middleware `{name}`", setting(key)))),
             None => {
                 route.has_unknown_middleware |= !unread.kind.starts_with("redirect");
                 route.gaps.push(format!("the middleware `{name}` ({})", unread.kind));
