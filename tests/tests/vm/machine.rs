@@ -111,7 +111,8 @@ fn compile_policy(text: &Path, directory: &Path, compiled: &Path) {
     succeed(&mut compiler);
 }
 
-/// Packages the contents of `bin` as two Debian releases, `stack_1.deb` and `stack_2.deb`.
+/// Packages the contents of `bin` as two Debian releases, `stack_1.deb` and `stack_2.deb`. The first has the name of the
+/// packages before 0.4.
 fn make_packages(content: &Path, script: &Path) {
     let (programs, pages) = (content.join("bin"), content.join("pages"));
     succeed(Command::new(programs.join("stack")).arg("pages").arg(&pages));
@@ -125,9 +126,15 @@ fn make_packages(content: &Path, script: &Path) {
         let mut package = Command::new(script);
         package.arg("deb").arg(&programs).arg(&pages).args(["x86_64", version]).arg(content).env("COMPRESSION", "none");
         succeed(&mut package);
-        let made = content.join(format!("stack_{version}_amd64.deb"));
+        let made = content.join(format!("stack-orchestrator_{version}_amd64.deb"));
         fs::rename(made, content.join(format!("stack_{version}.deb"))).expect("renamed");
     }
+    let (first, tree) = (content.join("stack_1.deb"), pages.join("tree"));
+    succeed(Command::new("dpkg-deb").arg("--raw-extract").args([&first, &tree]));
+    let control = fs::read_to_string(tree.join("DEBIAN/control")).expect("read");
+    let control = control.replace("stack-orchestrator\nReplaces: stack", "stack");
+    fs::write(tree.join("DEBIAN/control"), control).expect("written");
+    succeed(Command::new("dpkg-deb").args(["-Znone", "--build"]).args([&tree, &first]));
     fs::remove_dir_all(pages).expect("removed");
 }
 

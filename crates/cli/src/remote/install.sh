@@ -13,7 +13,7 @@ IFS= read -r token
 directory=$(mktemp -d)
 trap "rm -rf \"$directory\"" EXIT
 tar -xf - -C "$directory"
-sh "$directory/install" --from "$directory" >&2
+STACK_INSTALL_OVER_SSH=yes sh "$directory/install" --from "$directory" >&2
 if [ ! -d /run/systemd/system ] && ! pidof stackd >/dev/null; then
     rm -f /run/stack/stackd.sock
     setsid /usr/local/bin/stackd </dev/null >>/var/log/stackd.log 2>&1 &
