@@ -54,6 +54,10 @@ pub struct AssignedTask {
     /// The task first becomes ready when it accepts connections on these TCP ports.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub awaited_ports: BTreeSet<AwaitedPort>,
+    /// The services of its stack that stop after it when the host shuts down. A change of these alone starts no generation.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    #[schema(value_type = Vec<String>)]
+    pub depends_on: BTreeSet<crate::name::ServiceName>,
     /// The user request that caused this, for logging.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub request: Option<RequestId>,

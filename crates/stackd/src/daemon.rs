@@ -233,7 +233,7 @@ pub async fn run(configuration: Configuration) -> Result<Ending, Failure> {
     let with_host = matches!(outcome, Ok(Ending::Final)) && shutdown::is_under_way().await;
     if with_host {
         tracing::info!("the host is shutting down; stopping containers");
-        shutdown::ask_for_time();
+        shutdown::ask_for_time(STOP_TIMEOUT);
     } else {
         tracing::info!("stackd is stopping; containers keep running");
     }
@@ -727,7 +727,7 @@ impl Daemon {
         let containers = async {
             if with_host {
                 let ledger = self.ledger.lock().await.take();
-                stack_agent::runtime::shutdown::end_with_host(&self.engine, ledger, shutdown::MAX_GRACE).await;
+                stack_agent::runtime::shutdown::end_with_host(&self.engine, ledger, shutdown::ask_for_time).await;
             }
         };
         tokio::join!(controller, containers);

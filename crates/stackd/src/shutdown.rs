@@ -7,10 +7,8 @@ use std::time::Duration;
 
 use tokio::process::Command;
 
-/// The maximum time that the host waits for a container's `pre_stop` commands, and then again for it to exit.
-pub const MAX_GRACE: Duration = Duration::from_secs(90);
-/// Extra time on top of those waits.
-const MARGIN: Duration = Duration::from_secs(30);
+/// Extra time on top of the grace periods.
+const MARGIN: Duration = Duration::from_secs(60);
 /// Timeout for querying systemd.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -43,9 +41,9 @@ pub async fn is_under_way() -> bool {
     }
 }
 
-/// Asks systemd to extend the stop timeout to cover stopping the containers.
-pub fn ask_for_time() {
-    let micros = u32::try_from((MAX_GRACE * 2 + MARGIN).as_micros()).unwrap_or(u32::MAX);
+/// Asks systemd to extend the stop timeout to cover a wait that begins now.
+pub fn ask_for_time(wait: Duration) {
+    let micros = u32::try_from(wait.saturating_add(MARGIN).as_micros()).unwrap_or(u32::MAX);
     if let Err(error) = sd_notify::notify(&[sd_notify::NotifyState::ExtendTimeoutUsec(micros)]) {
         tracing::debug!(%error, "could not extend the shutdown timeout");
     }

@@ -46,6 +46,7 @@ fn assigned(spec: &TaskSpec) -> Arc<AssignedTask> {
         held: false,
         claim: None,
         awaited_ports: Default::default(),
+        depends_on: Default::default(),
         request: None,
         service,
         slot: Slot::Replica(1),

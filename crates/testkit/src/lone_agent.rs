@@ -91,6 +91,7 @@ impl LoneAgent {
             held: false,
             claim: None,
             awaited_ports: Default::default(),
+            depends_on: Default::default(),
             request: None,
             service: key(of),
             slot: Slot::Replica(1),

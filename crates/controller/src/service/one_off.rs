@@ -165,6 +165,7 @@ pub async fn run(context: &Context, stack: StackName, frames: IncomingFrames<Run
         addresses: BTreeMap::new(),
         resources: BTreeMap::new(),
         awaited_ports: Default::default(),
+        depends_on: Default::default(),
         request: None,
     };
     let node_name = node.name.clone();

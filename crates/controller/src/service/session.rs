@@ -13,7 +13,7 @@ use stack_api::views::{NetworkView, Written};
 use stack_api::{ErrorBody, ErrorCode};
 use stack_model::capacity::Capacity;
 use stack_model::node::{PROTOCOL_0_2, PROTOCOL_0_3, PROTOCOL_0_4};
-use stack_model::{DesiredState, HostState, NodeDescription, NodeId, NodeRole, Report};
+use stack_model::{Assignment, DesiredState, HostState, NodeDescription, NodeId, NodeRole, Report};
 use stack_planner::networks::networks_of;
 use stack_planner::volumes::inventory::is_reporting;
 use stack_planner::{
@@ -153,8 +153,20 @@ pub async fn assignment(context: &Context, query: AssignmentQuery) -> Result<Ass
         return Ok(AssignmentResponse { assignment: None, reconcile: false });
     };
     let reconcile = state.is_pending(query.node);
-    let assignment = (!reconcile).then(|| stack_planner::assignment(&state, query.node));
+    let assignment = (!reconcile).then(|| with_dependencies(&state, stack_planner::assignment(&state, query.node)));
     Ok(AssignmentResponse { assignment, reconcile })
+}
+
+/// They are not a part of the tasks, so that a change of `depends_on` replaces none.
+fn with_dependencies(state: &State, mut assignment: Assignment) -> Assignment {
+    let can_read = state.nodes.get(&assignment.node).is_some_and(|node| node.description.protocol >= PROTOCOL_0_4);
+    if can_read && state.controllers_support(PROTOCOL_0_4) {
+        for task in assignment.tasks.values_mut() {
+            let service = state.services.get(&task.service);
+            task.depends_on = service.iter().flat_map(|service| service.spec.depends_on.keys()).cloned().collect();
+        }
+    }
+    assignment
 }
 
 pub async fn reconcile(context: &Context, mut host: HostState) -> Result<Written, Failure> {

@@ -2,20 +2,18 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
-use super::stop::DEFAULT_GRACE_PERIOD;
 use super::{Engine, Slot};
 use stack_faults::full_text;
 
-use crate::container::ContainerState;
+use crate::container::{ContainerId, ContainerState};
 
 impl Engine {
-    /// Stops all containers concurrently, killing each after its grace period, capped at `longest`. This is not a
-    /// manual stop, so restart policies still apply at the next boot. Nothing is restarted from here on.
-    pub async fn end_with_host(&self, longest: Duration) {
+    /// Stops these containers concurrently, killing each after its grace period. This is not a manual stop, so restart
+    /// policies still apply at the next boot. No container is restarted from here on.
+    pub async fn end_with_host(&self, ids: &[ContainerId]) {
         self.inner.ending.store(true, Ordering::SeqCst);
-        let slots: Vec<Arc<Slot>> = self.inner.containers.lock().values().cloned().collect();
+        let slots: Vec<Arc<Slot>> = ids.iter().filter_map(|id| self.inner.containers.lock().get(id).cloned()).collect();
         let ends = slots.iter().map(|slot| async move {
             if let Some(pending) = slot.data.lock().pending.take() {
                 pending.abort();
@@ -25,10 +23,8 @@ impl Engine {
             if !matches!(slot.current(), ContainerState::Running { .. }) {
                 return;
             }
-            let record = slot.record();
-            let grace = record.config.stop_grace.unwrap_or(DEFAULT_GRACE_PERIOD).min(longest);
-            if let Err(error) = self.end_now(slot, None, Some(grace)).await {
-                tracing::warn!(container = %record.id, error = full_text(&error), "did not stop during host shutdown");
+            if let Err(error) = self.end_now(slot, None, None).await {
+                tracing::warn!(container = %slot.record().id, error = full_text(&error), "did not stop during host shutdown");
             }
         });
         futures::future::join_all(ends).await;

@@ -13,7 +13,7 @@ use stack_faults::crash_point;
 /// How long to wait for a killed container to exit.
 const KILL_TIMEOUT: Duration = Duration::from_secs(30);
 /// The default grace period between the stop signal and the kill.
-pub(super) const DEFAULT_GRACE_PERIOD: Duration = Duration::from_secs(10);
+const DEFAULT_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 impl Engine {
     /// Sends a signal to a container's first process.

@@ -188,10 +188,11 @@ fn host_shutdown_stops_containers_gracefully_and_is_not_a_manual_stop() {
             ..shell("trap 'echo bye; exit 3' TERM; echo ready; while :; do sleep 0.05; done")
         };
         let deaf = shell("trap '' TERM; echo ready; while :; do sleep 0.05; done");
+        let deaf = ContainerConfig { stop_grace: Some(Duration::from_secs(1)), ..deaf };
         let (polite, deaf) = (host.start("polite", polite).await, host.start("deaf", deaf).await);
         host.says(&polite, "ready").await;
         host.says(&deaf, "ready").await;
-        host.engine.end_with_host(Duration::from_millis(1500)).await;
+        host.engine.end_with_host(&[polite.clone(), deaf.clone()]).await;
         for (id, code) in [(&polite, 3), (&deaf, 137)] {
             let state = host.engine.inspect(id).unwrap().state;
             assert!(matches!(&state, ContainerState::Exited(status) if status.code == code), "{state:?}");

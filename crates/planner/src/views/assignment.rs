@@ -49,6 +49,7 @@ pub fn assignment(state: &State, node: NodeId) -> Assignment {
                 addresses: task.addresses.clone(),
                 resources: task.resources.clone(),
                 awaited_ports: task.awaited_ports.clone(),
+                depends_on: Default::default(),
                 request: task.request.clone(),
             },
         );
