@@ -149,7 +149,8 @@ fn hosts_with_sshd_become_a_cluster_with_one_command_each() {
     for number in 11..=13 {
         lab.start_host(number);
     }
-    lab.stack_ok("cluster create ssh://root@198.18.0.11 --name lab");
+    let created = lab.stack("cluster create ssh://root@198.18.0.11 --name lab");
+    assert!(created.status.success() && text(&created).matches("hint:").count() == 1, "{}", text(&created));
     lab.stack_ok("node add ssh://root@198.18.0.12 --role controller");
     lab.stack_ok("node add ssh://root@198.18.0.13:22");
     let listed: Vec<Value> = serde_json::from_str(&lab.stack_ok("node ls --format json")).expect("JSON");

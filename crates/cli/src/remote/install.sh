@@ -13,7 +13,12 @@ IFS= read -r token
 directory=$(mktemp -d)
 trap "rm -rf \"$directory\"" EXIT
 tar -xf - -C "$directory"
-STACK_INSTALL_OVER_SSH=yes sh "$directory/install" --from "$directory" >&2
+# The hints of a command that succeeds are for a manual setup.
+without_hints() {
+    "$@" 2>"$directory/messages" || { code=$?; cat "$directory/messages" >&2; exit $code; }
+    sed "/^hint: /d" "$directory/messages" >&2
+}
+without_hints sh "$directory/install" --from "$directory" >&2
 if [ ! -d /run/systemd/system ] && ! pidof stackd >/dev/null; then
     rm -f /run/stack/stackd.sock
     setsid /usr/local/bin/stackd </dev/null >>/var/log/stackd.log 2>&1 &
@@ -37,7 +42,7 @@ join)
 create)
     operator=$2
     shift 2
-    stack cluster init "$@" >&2
-    stack context export "$operator"
+    without_hints stack cluster init "$@" >&2
+    without_hints stack context export "$operator"
     ;;
 esac

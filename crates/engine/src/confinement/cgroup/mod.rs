@@ -34,6 +34,11 @@ pub enum CgroupError {
     Make { path: PathBuf, source: io::Error },
     #[error("the kernel rejected `{text}` for {path}")]
     Write { path: PathBuf, text: String, source: io::Error },
+    #[error(
+        "this host has no cgroup controller `{controller}`: remove that limit, or boot with `cgroup_enable={controller}` and without \
+         `cgroup_disable={controller}`"
+    )]
+    NoController { controller: String },
     #[error("could not apply the device rules to {path}")]
     Devices { path: PathBuf, source: io::Error },
     #[error("could not remove the cgroup {path}")]
@@ -114,11 +119,21 @@ pub fn make(plan: &Plan) -> Result<Vec<String>, CgroupError> {
                 notes.push(format!("this kernel has no {}: that limit is not enforced", write.path.display()));
             }
             Err(source) => {
-                return Err(CgroupError::Write { path: write.path.clone(), text: write.text.clone(), source });
+                return Err(match missing_controller(&write.path) {
+                    Some(controller) => CgroupError::NoController { controller: controller.to_owned() },
+                    None => CgroupError::Write { path: write.path.clone(), text: write.text.clone(), source },
+                });
             }
         }
     }
     Ok(notes)
+}
+
+/// The v2 controller of a file, if its cgroup lacks that. The kernel says only that the file may not be created.
+fn missing_controller(file: &Path) -> Option<&str> {
+    let (controller, _) = file.file_name()?.to_str()?.split_once('.')?;
+    let available = fs::read_to_string(file.with_file_name("cgroup.controllers")).ok()?;
+    (!file.exists() && !available.split_whitespace().any(|name| name == controller)).then_some(controller)
 }
 
 /// Detects kernels that accept a soft limit but discard it. Other kernels round it down to whole pages.
@@ -136,8 +151,7 @@ fn make_directory(path: &Path) -> Result<(), CgroupError> {
     fs::create_dir_all(path).map_err(|source| CgroupError::Make { path: path.to_owned(), source })
 }
 
-/// Enables the available controllers for child cgroups. A missing controller is reported later, by file name, when a
-/// limit needs it.
+/// Enables the available controllers for child cgroups. A missing controller is reported later, when a limit needs it.
 fn delegate(directory: &Path) {
     let available = fs::read_to_string(directory.join("cgroup.controllers")).unwrap_or_default();
     for controller in CONTROLLERS.iter().filter(|name| available.split_whitespace().any(|other| other == **name)) {
@@ -402,4 +416,18 @@ pub fn usage(cgroups: &Cgroups) -> Usage {
         usage.pids = usage.pids.max(number(&directory.join("pids.current")).unwrap_or(0));
     }
     usage
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_limit_without_its_controller_names_that() {
+        let group = tempfile::tempdir().unwrap();
+        let [memory, pids] = ["memory.max", "pids.max"].map(|name| group.path().join(name));
+        assert_eq!(missing_controller(&memory), None, "cgroup v1");
+        fs::write(group.path().join("cgroup.controllers"), "cpuset cpu io pids\n").unwrap();
+        assert_eq!([missing_controller(&memory), missing_controller(&pids)], [Some("memory"), None]);
+    }
 }
