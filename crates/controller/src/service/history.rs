@@ -6,12 +6,12 @@ use stack_api::ErrorCode;
 use stack_api::changes::{RollbackRequest, RollbackResponse, VersionView};
 use stack_api::releases::{DiffQuery, DiffView, RollbackQuery, ServiceDiff};
 use stack_api::views::{ImageSource, PlanAction, ResolvedImage};
+use stack_impact::changes::{of_versions, resource_differences};
 use stack_model::release::ReleaseKind;
 use stack_model::spec::Image;
 use stack_model::{Contents, FileKind, ServiceKey, ServiceName, StackName, StackSpec};
 use stack_planner::Stack;
 use stack_planner::release::ReleaseOptions;
-use stack_planner::release::history::resource_differences;
 use stack_planner::release::rollback::{Choice, Scope, choose, restored, with_late_evidence};
 use stack_planner::volumes::reconciliation::check_replaceable;
 
@@ -30,7 +30,7 @@ pub async fn list(context: &Context, name: StackName) -> Result<Vec<VersionView>
         Some(digest) => format!("{}@{digest}", image.reference),
         None => image.reference.clone(),
     };
-    let versions = stack.changes().into_iter().map(|(version, changes)| {
+    let versions = of_versions(stack).into_iter().map(|(version, changes)| {
         let services = version.spec.as_ref().unwrap_or(&stack.spec).services.iter();
         VersionView {
             revision: version.revision,

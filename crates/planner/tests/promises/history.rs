@@ -14,7 +14,7 @@ fn app(cluster: &Cluster) -> &Stack {
 
 /// What the versions changed, the oldest first.
 fn told(cluster: &Cluster) -> Vec<String> {
-    app(cluster).changes().into_iter().map(|(_, words)| words.join("; ")).collect()
+    stack_impact::changes::of_versions(app(cluster)).into_iter().map(|(_, words)| words.join("; ")).collect()
 }
 
 fn return_to(cluster: &mut Cluster, spec: StackSpec) {
