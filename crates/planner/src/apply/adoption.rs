@@ -1,6 +1,7 @@
 //! Pure. Adopts the tasks that a host reports after a restore. See [`crate::volumes::reconciliation`].
 
 mod runs;
+mod scheduled;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -35,8 +36,11 @@ pub(super) fn reconcile(state: &mut State, host: HostState) -> bool {
     follow_known_tasks(state, &host);
     if is_ahead {
         for (id, assigned) in &host.assignment.tasks {
-            let counts =
-                |status: &&TaskStatus| is_running(assigned, status) || runs::has_completed(state, assigned, status);
+            let counts = |status: &&TaskStatus| {
+                is_running(assigned, status)
+                    || runs::has_completed(state, assigned, status)
+                    || scheduled::has_ended(state, assigned, status)
+            };
             let status = host.report.tasks.get(id).filter(counts);
             let status = status.filter(|status| !would_start_empty(state, node, assigned, status));
             // Work on a copy, so that a task that cannot be adopted leaves no partial changes.
@@ -199,7 +203,11 @@ fn adopt(state: &mut State, host: &HostState, id: TaskId, assigned: &AssignedTas
     let (node, key) = (host.assignment.node, &assigned.service);
     // The best estimate of the task's age: a partitioned host has an older assignment than its successor's host.
     let revision = host.assignment.generation;
-    if let Some(status) = host.report.tasks.get(&id).filter(|status| status.phase == Phase::Complete) {
+    let status = host.report.tasks.get(&id)?;
+    if scheduled::has_ended(state, assigned, status) {
+        return scheduled::adopt_result(state, host, (id, assigned), status);
+    }
+    if status.phase == Phase::Complete {
         return runs::adopt(state, host, (id, assigned), status);
     }
     let rivals: Vec<&Task> =
@@ -226,6 +234,7 @@ fn adopt(state: &mut State, host: &HostState, id: TaskId, assigned: &AssignedTas
     for rival in rivals {
         lose(state, rival);
     }
+    scheduled::open_run(state, assigned, status);
     state.insert_task(task.clone());
     if is_same && !is_decided && shows_promotion(state, &task) {
         state.services.get_mut(key)?.rollout.set_canaries(false);

@@ -5,6 +5,7 @@
 
 use serde::{Deserialize, Serialize};
 use stack_model::job::{Concurrency, JobRun, JobSchedule, MissedFires, RunOutcome};
+use stack_model::node::PROTOCOL_0_4;
 use stack_model::{DesiredState, Milliseconds, Phase, Readiness, ServiceKey, Slot, Task, Timestamp};
 
 use crate::command::{Change, Plan};
@@ -13,6 +14,7 @@ use crate::rejected::Rejected;
 use crate::rollout::jobs::has_succeeded;
 use crate::rollout::{desired_slots, is_current};
 use crate::state::{Service, State};
+use crate::volumes::reconciliation::awaited_hosts;
 
 /// The number of runs kept for each job.
 const MAX_RUNS: usize = 20;
@@ -44,7 +46,7 @@ impl Runs {
         self.history.iter().rfind(|run| run.outcome != RunOutcome::Skipped && run.id < task.revision)
     }
 
-    fn push(&mut self, run: JobRun) {
+    pub(crate) fn push(&mut self, run: JobRun) {
         self.history.push(run);
         if self.history.len() > MAX_RUNS {
             // Skipped runs go first, so that a long run does not push out the results before it.
@@ -85,7 +87,9 @@ pub(crate) fn plan(state: &State, key: &ServiceKey, service: &Service, now: Time
         deadline.into_iter().for_each(|deadline| plan.wake(deadline));
     }
     let is_queued = runs.active().is_some() && schedule.concurrency == Concurrency::Queue;
-    let Some(times) = schedule.times().filter(|_| !service.stopped && !is_queued) else { return };
+    // After a restore, only the hosts know which due times have had their run.
+    let is_held = state.controllers_support(PROTOCOL_0_4) && awaited_hosts(state).is_some();
+    let Some(times) = schedule.times().filter(|_| !service.stopped && !is_queued && !is_held) else { return };
     let Some(next) = times.next(runs.last_due) else { return };
     if next > now {
         return plan.wake(next);

@@ -115,7 +115,8 @@ pub(crate) fn awaits_volume(state: &State, key: &ServiceKey, service: &Service, 
     anonymous.retain(|volume| volume.revision < resumed);
     let mut names = exclusive.map(|(_, name)| name).chain(anonymous.iter().map(|volume| volume.name.into()));
     let Some(name) = names.find(|name| !is_settled(name)) else {
-        if runs_once(state, key) {
+        let is_earlier_run = service.runs.as_ref().and_then(|runs| runs.active()).is_some_and(|run| run.id < resumed);
+        if runs_once(state, key) || (is_earlier_run && state.controllers_support(PROTOCOL_0_4)) {
             return Some(format!("it may have run on {}", awaited_hosts(state)?));
         }
         // Only its host knows whether a task that is newer than the backup has anonymous volumes. A lost host does not delay it.

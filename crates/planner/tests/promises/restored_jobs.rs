@@ -18,7 +18,7 @@ fn version(number: u32) -> StackSpec {
 }
 
 /// Returns the lost state, which the hosts still have.
-fn restore(cluster: &mut Cluster, backup: &State) -> State {
+pub(crate) fn restore(cluster: &mut Cluster, backup: &State) -> State {
     let lost = std::mem::replace(&mut cluster.state, backup.clone());
     recover_without_controllers(&mut cluster.state, cluster.now, None);
     cluster.state.restored_at = Some(cluster.now);
@@ -26,7 +26,7 @@ fn restore(cluster: &mut Cluster, backup: &State) -> State {
     lost
 }
 
-fn report(cluster: &mut Cluster, lost: &State, hosts: &[u64]) {
+pub(crate) fn report(cluster: &mut Cluster, lost: &State, hosts: &[u64]) {
     for node in hosts.iter().copied().map(node) {
         let assignment = assignment(lost, node);
         let status = |task: &stack_model::Task| stack_model::TaskStatus { exit_code: Some(0), ..task.status.clone() };

@@ -3,12 +3,13 @@
 use stack_model::job::RunOutcome::{Failed, Running, Skipped, Succeeded, TimedOut};
 use stack_model::job::{Concurrency, JobSchedule, MissedFires, RunOutcome};
 use stack_model::release::ReleaseOutcome;
-use stack_model::{Milliseconds, Phase, StackSpec, Timestamp};
+use stack_model::{Availability, Milliseconds, Phase, StackSpec, Timestamp};
 use stack_planner::Command;
 use stack_testkit::cluster::Cluster;
 use stack_testkit::specs::{key, service, stack};
 
 use crate::releases::{end_newest, outcomes};
+use crate::restored_jobs::{report, restore};
 
 const JOB: &str = "app/report";
 const MINUTE: u64 = 60_000;
@@ -100,4 +101,35 @@ fn no_run_of_a_job_without_replicas_succeeds() {
     assert_eq!(after(&mut cluster, MINUTE), [Failed, Skipped]);
     cluster.must(Command::RunJob { service: key(JOB) });
     assert_eq!(after(&mut cluster, 1), [Failed, Skipped, Failed]);
+}
+
+#[test]
+fn a_restore_neither_interrupts_nor_repeats_nor_forgets_the_last_run() {
+    let ends = [(None, Running), (Some(Phase::Complete), Succeeded), (Some(Phase::Failed), Failed)];
+    let cases = ends.into_iter().flat_map(|end| [(end, false), (end, true)]);
+    for (((end, outcome), runs_at_backup), hosts) in cases.flat_map(|case| [(case, [1, 2]), (case, [2, 1])]) {
+        let case = format!("{end:?} {runs_at_backup} {hosts:?}");
+        let mut cluster = scheduled(JobSchedule::default());
+        after(&mut cluster, MINUTE);
+        let mut backup = cluster.state.clone();
+        end_newest(&mut cluster, JOB, Phase::Complete);
+        if !runs_at_backup {
+            backup = cluster.state.clone();
+        }
+        // The later runs are on different hosts.
+        for (earlier, paused) in [(Some(Phase::Complete), 1), (end, 2)] {
+            cluster.set_availability(paused, Availability::Pause);
+            after(&mut cluster, MINUTE);
+            earlier.into_iter().for_each(|phase| end_newest(&mut cluster, JOB, phase));
+            cluster.set_availability(paused, Availability::Active);
+        }
+        let ids = |cluster: &Cluster| Vec::from_iter(cluster.active(JOB).iter().map(|task| task.id));
+        let running = ids(&cluster);
+        let lost = restore(&mut cluster, &backup);
+        cluster.decide();
+        report(&mut cluster, &lost, &hosts);
+        assert_eq!((after(&mut cluster, 1).pop(), ids(&cluster)), (Some(outcome), running), "{case}");
+        let next = if outcome == Running { Skipped } else { Running };
+        assert_eq!(after(&mut cluster, MINUTE).pop(), Some(next), "{case}");
+    }
 }
