@@ -174,6 +174,7 @@ fn a_host_whose_firewall_forwards_nothing_is_reported_and_spared() {
         |rules| assert!(Command::new("nsenter").args(["-n", "-t", &daemon, "nft", rules]).status().unwrap().success());
     nft("table inet filter { chain forward { type filter hook forward priority 0; policy drop; \
          ct state vmap { established: accept, invalid: drop }; ip saddr 192.0.2.1 drop; counter; }; }");
+    assert!(text(&cluster.stack(&["doctor"])).contains("nft add rule inet filter forward iifname"));
     wait_for_status(&cluster, "a firewall on node2 drops the traffic of containers");
     cluster.stack_ok(&["deploy", &file(&cluster, "deploy: {replicas: 2}"), "--stable", "0s"]);
     assert!(cluster.tasks("shop/web").iter().all(|task| task["node"] == "node1"));

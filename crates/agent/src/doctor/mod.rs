@@ -83,7 +83,11 @@ pub async fn examine(
     }));
     let (directory, own_engine) = (context.state_directory.clone(), engine.clone());
     let looking = tokio::task::spawn_blocking(move || {
-        check_host(&directory).into_iter().chain(space::largest(&own_engine, &directory)).collect::<Vec<_>>()
+        check_host(&directory)
+            .into_iter()
+            .chain(networks::check_firewall())
+            .chain(space::largest(&own_engine, &directory))
+            .collect::<Vec<_>>()
     });
     let daemons: BTreeMap<NodeId, SocketAddr> = others.iter().map(|host| (host.node, host.address)).collect();
     let on_networks = networks::examine(networks, &daemons);

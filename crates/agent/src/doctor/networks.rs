@@ -10,6 +10,7 @@ use futures::future::{join_all, select_ok};
 use stack_api::examination::{Finding, Verdict};
 use stack_model::NodeId;
 use stack_model::network::{EndpointState, NetworkEndpoint};
+use stack_network::Firewalls;
 
 use crate::reconcile::networks::HostNetworks;
 
@@ -99,4 +100,13 @@ async fn reach(target: SocketAddr) -> Result<(), String> {
         Ok(Err(error)) => Err(error.to_string()),
         Err(_elapsed) => Err(format!("no response within {} s", TIMEOUT.as_secs())),
     }
+}
+
+/// The probes between hosts do not pass the forward hook, unlike published ports and the outgoing traffic of containers. Blocks.
+pub(crate) fn check_firewall() -> Option<Finding> {
+    let chain = Firewalls::open().ok()?.blocking_chain().ok()??;
+    let text = format!("the nftables chain `{chain}` drops the traffic of containers, also that of published ports");
+    let hint =
+        format!("run `nft add rule {chain} iifname '\"stack*\"' accept`, the same with `oifname`, and save both rules");
+    Some(Finding::of("firewall", Verdict::Failure, text, hint))
 }
