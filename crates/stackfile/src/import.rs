@@ -141,6 +141,10 @@ impl Service<'_> {
         self.keys[key].as_array().into_iter().flatten()
     }
 
+    fn mounts(&self) -> impl Iterator<Item = &Value> {
+        ["volumes", "configs", "secrets"].into_iter().flat_map(|key| self.items(key))
+    }
+
     /// The port of the container, if the file names exactly one.
     fn only_port(&self) -> Option<String> {
         let ports = self.items("expose").chain(self.items("ports").map(|port| &port["target"]));

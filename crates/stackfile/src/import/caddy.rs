@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Draft, Import, Service};
+use super::{Draft, Import, Service, text};
 
 const BLOCKS: [&str; 3] = ["handle", "handle_path", "route"];
 
@@ -15,6 +15,11 @@ fn directive(segment: &str) -> &str {
 
 pub(super) fn is_proxy(service: &Service<'_>) -> bool {
     service.image_name() == "caddy-docker-proxy"
+}
+
+fn has_caddyfile(service: &Service<'_>) -> bool {
+    !service.keys["environment"]["CADDY_DOCKER_CADDYFILE_PATH"].is_null()
+        || service.items("command").any(|word| text(word).contains("-caddyfile-path"))
 }
 
 /// A route has one path. So a block with a path must have the target of its site, and be its only block.
@@ -32,8 +37,10 @@ fn stray_block<'a>(directives: &[(&'a String, &String)]) -> Option<&'a String> {
 pub(super) fn translate(services: &[Service<'_>], import: &mut Import) {
     let mut routes = Vec::new();
     services.iter().for_each(|service| read(service, &mut routes, import));
-    // Caddy merges the sites of all services, so a login may cover their paths too.
+    let has_file = services.iter().any(has_caddyfile);
+    // Caddy merges the sites of all services and of its file, so a login may cover their paths too.
     for mut route in routes.clone() {
+        route.gaps.extend(has_file.then(|| "the Caddyfile of the proxy".to_owned()));
         if routes.iter().any(|other| other.may_deny() && other.get("host") == route.get("host") && *other != route) {
             route.gaps.push(format!("the login that other labels set for {}", route.get("host")));
         }

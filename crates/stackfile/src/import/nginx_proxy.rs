@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::{Draft, Import, Service, comma_separated, pairs};
 
@@ -10,7 +10,7 @@ const PRIVATE_NETWORKS: [&str; 5] = ["127.0.0.0/8", "10.0.0.0/8", "172.16.0.0/12
 const LABELS: &str = "com.github.nginx-proxy.";
 const INTERNAL_NETWORKS: &str = "/etc/nginx/network_internal.conf";
 const LOGINS: &str = "/etc/nginx/htpasswd";
-const SETTINGS: &str = "/etc/nginx/vhost.d/";
+const SETTINGS: &str = "/etc/nginx/vhost.d";
 const CERTIFICATES: &str = "/etc/nginx/certs";
 const ACME_HOSTS: [&str; 2] = ["LETSENCRYPT_HOST", "ACME_HOST"];
 /// Variables of the proxy that apply to each service without its own.
@@ -18,9 +18,12 @@ const DEFAULTS: [&str; 3] = ["HSTS", "HTTPS_METHOD", "SSL_POLICY"];
 
 /// What the files say about nginx-proxy itself.
 struct Proxy<'a> {
+    is_known: bool,
     variables: BTreeMap<String, String>,
     /// Of the mounts of all services, because the template may run in a container of its own.
     targets: Vec<&'a str>,
+    /// Its further mounts that may configure every site.
+    configuration: Vec<&'a str>,
     has_acme: bool,
 }
 
@@ -32,12 +35,23 @@ fn variables(service: &Service<'_>) -> impl Iterator<Item = (String, String)> {
     pairs(&service.keys["environment"]).filter(|(_, value)| !value.is_empty())
 }
 
+/// The target of a mount that is neither judged for each site nor generated.
+fn configuration(mount: &Value) -> Option<&str> {
+    let target = mount["target"].as_str()?.trim_end_matches('/');
+    let is_generated = mount["type"] == "volume" && target == "/etc/nginx/conf.d";
+    let is_known = [LOGINS, SETTINGS, CERTIFICATES, INTERNAL_NETWORKS, "/etc/nginx/dhparam"]
+        .iter()
+        .any(|known| target.starts_with(known));
+    ((target.starts_with("/etc/nginx") || target.ends_with(".tmpl")) && !is_generated && !is_known).then_some(target)
+}
+
 pub(super) fn translate(services: &[Service<'_>], import: &mut Import) {
-    let mounts = ["volumes", "configs", "secrets"].into_iter();
-    let mounts = mounts.flat_map(|key| services.iter().flat_map(move |service| service.items(key)));
+    let proxies = || services.iter().filter(|service| is_proxy(service));
     let proxy = Proxy {
-        variables: services.iter().filter(|service| is_proxy(service)).flat_map(variables).collect(),
-        targets: mounts.filter_map(|mount| mount["target"].as_str()).collect(),
+        is_known: proxies().next().is_some(),
+        variables: proxies().flat_map(variables).collect(),
+        targets: services.iter().flat_map(Service::mounts).filter_map(|mount| mount["target"].as_str()).collect(),
+        configuration: proxies().flat_map(Service::mounts).filter_map(configuration).collect(),
         has_acme: services.iter().flat_map(variables).any(|(name, _)| ACME_HOSTS.contains(&name.as_str())),
     };
     services.iter().for_each(|service| translate_service(service, &proxy, import));
@@ -55,19 +69,21 @@ impl Proxy<'_> {
             self.targets.iter().filter_map(move |target| Some(target.strip_prefix(directory)?.trim_matches('/')))
         };
         let has_login = files(LOGINS).any(|file| file.is_empty() || file.starts_with(host));
-        let has_settings = files(SETTINGS).any(|file| file.starts_with("default") || file.starts_with(host));
+        let has_settings =
+            files(SETTINGS).any(|file| file.is_empty() || file.starts_with("default") || file.starts_with(host));
         let has_client_ca = files(CERTIFICATES).any(|file| file == "ca.crt" || file == format!("{host}.ca.crt"));
         let has_certificate = !is_certified
             && files(CERTIFICATES).any(|file| (file.is_empty() && !self.has_acme) || file.starts_with(host));
         let has_proxy_protocol = self.variables.get("ENABLE_PROXY_PROTOCOL").is_some_and(|value| value != "false");
         let gaps = [
             (has_login, format!("{host} may have a login in {LOGINS}; use `basic_auth`")),
-            (has_settings, format!("the settings of {host} in {SETTINGS}")),
+            (has_settings, format!("{host} may have settings in {SETTINGS}")),
             (has_client_ca, format!("the client certificates of {host}")),
             (has_certificate, format!("{host} may have a certificate in {CERTIFICATES}; set `tls`")),
             (has_proxy_protocol, "the variable ENABLE_PROXY_PROTOCOL of nginx-proxy".to_owned()),
         ];
-        gaps.into_iter().filter_map(|(applies, gap)| applies.then_some(gap))
+        let unread = self.configuration.iter().map(|target| format!("the settings of nginx-proxy in {target}"));
+        gaps.into_iter().filter_map(|(applies, gap)| applies.then_some(gap)).chain(unread)
     }
 }
 
@@ -123,9 +139,10 @@ fn translate_service(service: &Service<'_>, proxy: &Proxy<'_>, import: &mut Impo
         route.gaps.extend(
             service.labels().keys().filter(|name| name.starts_with(LABELS)).map(|name| format!("the label {name}")),
         );
-        route
-            .notes
-            .push("the logins, certificates and settings in the directories of nginx-proxy were not read".to_owned());
+        route.notes.extend(
+            (!proxy.is_known)
+                .then(|| "no service has the image of nginx-proxy, so its settings are unknown".to_owned()),
+        );
         route.gaps.extend(proxy.gaps(host, is_certified));
         import.routes.push(route);
     }

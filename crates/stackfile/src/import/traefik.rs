@@ -178,10 +178,7 @@ impl<'a> Configuration<'a> {
             |(name, value): (String, String)| Some((name.strip_prefix("TRAEFIK_")?.replace('_', "."), value));
         let flags = arguments.iter().enumerate().filter_map(flag);
         let mut is_proxy = service.image_name() == "traefik";
-        let mut has_files = service
-            .items("volumes")
-            .chain(service.items("configs"))
-            .any(|mount| text(&mount["target"]).contains("traefik"));
+        let mut has_files = service.mounts().any(|mount| text(&mount["target"]).contains("traefik"));
         for (name, value) in flags.chain(pairs(&service.keys["environment"]).filter_map(variable)) {
             let name = name.to_ascii_lowercase();
             self.is_exposed_by_default &= !name.ends_with(".exposedbydefault") || is_true(&value);

@@ -185,14 +185,17 @@ fn the_settings_of_nginx_proxy_apply_to_its_sites() {
     let acme = "LETSENCRYPT_HOST: a.test";
     assert!(file("", acme).contains("hsts"));
     assert!(!file("environment: {HSTS: 'off'}", acme).contains("hsts"));
-    assert!(!file("volumes: ['/c:/etc/nginx/certs', '/v:/etc/nginx/vhost.d']", acme).contains("untranslated"));
+    assert!(!file("volumes: ['/c:/etc/nginx/certs', 'made:/etc/nginx/conf.d']", acme).contains("untranslated"));
     for (proxy, reason) in [
         ("environment: {HTTPS_METHOD: noredirect}", "the variable HTTPS_METHOD"),
         ("environment: {ENABLE_PROXY_PROTOCOL: 'true'}", "ENABLE_PROXY_PROTOCOL"),
         ("ports: ['127.0.0.1:8080:80']", "listens only on 127.0.0.1"),
         ("volumes: ['/c:/etc/nginx/certs']", "may have a certificate"),
         ("volumes: ['/c:/etc/nginx/certs/ca.crt']", "the client certificates"),
-        ("volumes: ['/v:/etc/nginx/vhost.d/a.test_location']", "the settings of a.test"),
+        ("volumes: ['/v:/etc/nginx/vhost.d/a.test_location']", "may have settings"),
+        ("volumes: ['/v:/etc/nginx/vhost.d']", "may have settings"),
+        ("volumes: ['/v:/etc/nginx/conf.d/allow.conf']", "in /etc/nginx/conf.d/allow.conf"),
+        ("volumes: ['/v:/app/nginx.tmpl']", "in /app/nginx.tmpl"),
         ("configs: [{source: users, target: /etc/nginx/htpasswd/a.test}]", "may have a login"),
     ] {
         let output = file(proxy, "");
@@ -215,6 +218,7 @@ fn a_difference_in_meaning_is_named() {
             "environment: {VIRTUAL_HOST: b.test, NETWORK_ACCESS: internal}, volumes: ['/n:/etc/nginx/network_internal.conf']",
             "untranslated: b: the networks in",
         ),
+        ("environment: {CADDY_DOCKER_CADDYFILE_PATH: /Caddyfile}", "untranslated: a: the Caddyfile"),
         ("environment: {VIRTUAL_HOST: '*.b.test'}", "note: `*.b.test` matches one label"),
         (
             "labels: {traefik.http.routers.b.rule: Host(`b.test`), traefik.http.routers.b.middlewares: cut, \
