@@ -48,14 +48,15 @@ fn is_compressible(response: &Response<Incoming>) -> bool {
 }
 
 pub fn apply(mut response: Response<Incoming>, is_accepted: bool) -> Response<Content> {
-    if !is_compressible(&response) {
-        return response.map(Content::Backend);
-    }
+    let is_compressible = is_compressible(&response);
+    // Caches update a stored response from a range, a 304 or the response to HEAD.
+    let may_vary =
+        is_compressible || response.status() == StatusCode::PARTIAL_CONTENT || response.body().is_end_stream();
     let headers = response.headers_mut();
-    if !elements(headers, &header::VARY).any(|name| name.eq_ignore_ascii_case("accept-encoding")) {
+    if may_vary && !elements(headers, &header::VARY).any(|name| name.eq_ignore_ascii_case("accept-encoding")) {
         headers.append(header::VARY, HeaderValue::from_static("Accept-Encoding"));
     }
-    if !is_accepted {
+    if !(is_compressible && is_accepted) {
         return response.map(Content::Backend);
     }
     headers.insert(header::CONTENT_ENCODING, HeaderValue::from_static("gzip"));

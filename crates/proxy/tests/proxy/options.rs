@@ -80,6 +80,8 @@ async fn text_is_compressed_for_clients_that_accept_it() {
         assert_eq!([head.contains("content-encoding: gzip"), head.contains("W/\"1\"")], [is_compressed; 2], "{head}");
         assert!(body == "abc".repeat(200_000), "{kind}");
     }
+    let head = proxy.curl(&["-I", "http://plain.test/text/html"]).await;
+    assert!(head.contains("vary: Accept-Encoding"), "{head}");
 }
 
 #[tokio::test]
