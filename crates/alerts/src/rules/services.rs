@@ -68,14 +68,19 @@ pub(super) fn find(state: &State, now: Timestamp) -> Vec<Finding> {
 
 /// The hosts that have opened these routes may have missed a later access rule, or have forgotten it when they left the cluster.
 fn restored_routes(state: &State) -> impl Iterator<Item = Finding> {
-    let opened = state.ingress.restored.iter().filter(|restored| restored.is_compared);
-    let stacks = opened.flat_map(|restored| &restored.closed).filter(|(_, closed)| closed.is_empty());
-    stacks.filter(|(stack, _)| state.unverified.stacks.contains(*stack)).map(|(stack, _)| {
-        let summary =
-            format!("the routes of {stack} are those of the restored backup, and may lack later access rules");
+    let is_compared = state.ingress.restored.iter().all(|restored| restored.is_compared);
+    let stacks =
+        state.ingress.restored.iter().flat_map(|restored| &restored.closed).filter(|(_, closed)| closed.is_empty());
+    stacks.filter(|(stack, _)| state.unverified.stacks.contains(*stack)).map(move |(stack, _)| {
+        let summary = if is_compared {
+            format!("the routes of {stack} are those of the restored backup, and may lack later access rules")
+        } else {
+            format!("the routes of {stack} are closed until a host from before the restore returns")
+        };
         let hint = format!("deploy the current stack file of `{stack}`");
         Finding::new(format!("routes:{stack}"), AlertKind::MissingReplicas, stack.as_str(), summary, hint)
             .of_stack(Some(stack))
+            .critical_if(!is_compared)
     })
 }
 

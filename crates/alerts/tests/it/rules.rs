@@ -727,3 +727,14 @@ fn a_release_alert_is_not_resolved_during_the_outage_that_it_has_announced() {
     listen(&mut watched, 0, &[80]);
     assert!(watched.wait(300).iter().any(|title| title.starts_with("resolved")));
 }
+
+#[test]
+fn routes_that_no_host_has_confirmed_since_a_restore_are_an_outage() {
+    let web = service("web:1").with(|spec| spec.ingress = vec![IngressRoute::new("shop.test", 80)]);
+    let Watched { mut cluster, .. } = Watched::with(1, stack("shop", [("web", web)]));
+    stack_planner::apply::recovery::recover_without_controllers(&mut cluster.state, cluster.now, None);
+    let found = rules::find(&cluster.state, cluster.now);
+    let problem = &found.iter().find(|one| one.problem.key == "routes:shop").unwrap().problem;
+    assert_eq!(problem.summary, "the routes of shop are closed until a host from before the restore returns");
+    assert_eq!(problem.severity, stack_model::alert::Severity::Critical);
+}
