@@ -197,6 +197,8 @@ pub async fn run(configuration: Configuration) -> Result<Ending, Failure> {
         restart_daemon: Notify::new(),
         started_at: watch::Sender::new(stack_api::clock::now()),
     });
+    // A host that left its cluster now would register with the identity that it has loaded.
+    let starting = daemon.membership.lock().await;
     daemon.serve_local_socket()?;
     daemon.serve_docker_socket()?;
     daemon.keep_networks();
@@ -213,6 +215,7 @@ pub async fn run(configuration: Configuration) -> Result<Ending, Failure> {
         }
         None => daemon.settle(),
     }
+    drop(starting);
     tracing::info!(
         version = stack_program::VERSION,
         state = %daemon.configuration.state_directory.display(),

@@ -181,3 +181,19 @@ fn backup_alone_restores_twenty_stacks_on_new_hosts() {
     }
     cluster.down();
 }
+
+#[test]
+fn a_host_that_leaves_while_its_daemon_starts_can_join_again() {
+    let cluster = crate::cluster(3, 3, &[]);
+    cluster.dev(&["kill", "node3"]);
+    cluster.wait("the removal", || {
+        let output = cluster.stack(&["node", "rm", "--force", "node3"]);
+        output.status.success().then_some(()).ok_or(text(&output))
+    });
+    let token = cluster.file("token", &cluster.stack_ok(&["cluster", "token", "worker", "--quiet"]));
+    cluster.dev(&["restart", "node3"]);
+    on_ok(&cluster, "node3", &["cluster", "leave", "--force"]);
+    let (own, first) = (address(&cluster, "node3"), address(&cluster, "node1"));
+    on_soon(&cluster, "node3", &["cluster", "join", "--token-file", &token, "--advertise", &own, &first]);
+    cluster.down();
+}
