@@ -58,10 +58,12 @@ pub(crate) fn has(state: &State, service: &Service, task: &Task) -> bool {
         && since_proven(state, &task.service).into_iter().flatten().any(is_of)
 }
 
-/// The lower replica count of a release applies once its version may replace tasks. That of a scaling applies at once.
+/// The lower replica count of a release waits for its version, unless that replaces all tasks at once. That of a scaling does not.
 fn is_surplus_for_later(state: &State, service: &Service, task: &Task) -> bool {
     let released = || since_proven(state, &task.service).first().copied().flatten();
-    (service.rollout.is_gated() || service.rollout.has_canaries())
+    let is_update = service.rollout.stable().is_some() || service.rollout.is_rollback();
+    let is_rolling = is_update && !service.rollout.is_requested_rollback() && service.spec.update.parallelism != 0;
+    (service.rollout.is_gated() || service.rollout.has_canaries() || is_rolling)
         && service.spec.mode.slots().is_some_and(|count| count > 0 && task.slot > Slot::Replica(count))
         && released().is_some_and(|released| released.mode == service.spec.mode)
 }
@@ -86,6 +88,8 @@ pub(crate) fn are_needed(
     if stand_ins::cannot_start(state, key, service) || service.rollout.is_halted() {
         return true;
     }
-    stand_ins::may_overlap(state, (key, old, count > 1), service)
+    let are_several =
+        count > 1 || state.tasks_of(key).any(|task| task.is_active() && is_surplus_for_later(state, service, task));
+    stand_ins::may_overlap(state, (key, old, are_several), service)
         && stand_ins::is_unproven(state, (key, service), now, needs)
 }

@@ -515,6 +515,24 @@ fn a_rollback_after_that_of_a_partial_release_undoes_only_the_earlier_failure() 
 }
 
 #[test]
+fn the_lower_count_of_a_release_waits_until_its_version_works() {
+    let version = |image, count| stack("app", [("web", service(image).replicas(count))]);
+    for (count, works) in [(2, false), (4, false), (4, true)] {
+        let mut cluster = deployed(1, version("web:1", count));
+        cluster.deploy(version("web:2", 1));
+        if works {
+            assert_eq!((running(&mut cluster), outcomes(&cluster)), (vec!["web:2".to_owned()], vec![Succeeded; 2]));
+            continue;
+        }
+        crate::route_changes::settle_with_broken(&mut cluster, "web");
+        let surplus = cluster.active("app/web").into_iter().filter(|task| task.slot > stack_model::Slot::Replica(1));
+        assert_eq!((surplus.count(), outcomes(&cluster)), (count as usize - 1, vec![Succeeded, Failed]));
+        assert!(roll_back(&mut cluster, Scope::Stack));
+        assert_eq!(running(&mut cluster), vec!["web:1"; count as usize]);
+    }
+}
+
+#[test]
 fn the_lower_count_of_a_release_waits_for_its_promotion() {
     let version =
         |image, count| stack("app", [("web", service(image).replicas(count).with(|spec| spec.canary = Some(1)))]);
