@@ -43,6 +43,11 @@ fn no_route_is_more_open_than_in_traefik() {
     assert!(!file("routers.open.middlewares=login,group", "").contains("untranslated"));
     for (labels, keys, reason) in [
         ("routers.open.middlewares=group,login", "", "the order"),
+        (
+            "routers.open.middlewares=login,x;middlewares.x.redirectregex.regex=/dl;middlewares.x.redirectregex.replacement=/key",
+            "",
+            "`redirects` applies before",
+        ),
         ("routers.b.rule=PathPrefix(`/admin/`);routers.b.middlewares=lan", "", "any host name"),
         ("routers.b.rule=Host(`a.test`) && PathPrefix(`/admin`);routers.b.middlewares=lan", "", "/admin.php"),
         ("routers.b.rule=Host(`a.test`) && PathPrefix(`/x`);routers.open.priority=99", "", "the priority"),

@@ -85,6 +85,12 @@ fn apply(configuration: &Configuration<'_>, name: &str, unread: &mut Unread, rou
         "redirectregex" => {
             let rule = json!({"url": unread.take("regex")?, "to": unread.take("replacement")?, "permanent": unread.flag("permanent")});
             route.redirects_to_https |= is_upgrade(&rule);
+            let login = ["basic_auth", "forward_auth"]
+                .into_iter()
+                .find(|key| route.keys.contains_key(*key) && !is_upgrade(&rule));
+            route.gaps.extend(
+                login.map(|key| format!("the order of its middlewares: here, `redirects` applies before `{key}`")),
+            );
             (!route.keys.contains_key("rewrites") && !route.keys.contains_key("strip_path")).then_some(())?;
             route.keys.entry("redirects").or_insert(json!([])).as_array_mut()?.push(rule);
         }
@@ -138,7 +144,12 @@ fn apply(configuration: &Configuration<'_>, name: &str, unread: &mut Unread, rou
                 .take("users")
                 .is_none_or(|users| comma_separated(&users).iter().all(|user| user.contains(":$2")));
             route.set_users(name, &format!("the middleware `{name}`"), are_bcrypt);
-            unread.skip(&["usersfile", "realm", "removeheader"]);
+            if !unread.flag("removeheader") {
+                route
+                    .notes
+                    .push("behind `basic_auth`, a task gets `X-Forwarded-User` instead of `Authorization`".to_owned());
+            }
+            unread.skip(&["usersfile", "realm"]);
         }
         "forwardauth" => {
             let earlier =
