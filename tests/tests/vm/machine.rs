@@ -132,7 +132,7 @@ fn make_packages(content: &Path, script: &Path) {
     let (first, tree) = (content.join("stack_1.deb"), pages.join("tree"));
     succeed(Command::new("dpkg-deb").arg("--raw-extract").args([&first, &tree]));
     let control = fs::read_to_string(tree.join("DEBIAN/control")).expect("read");
-    let control = control.replace("stack-orchestrator\nReplaces: stack", "stack");
+    let control = control.replace("stack-orchestrator\nReplaces: stack\nConflicts: stack,", "stack\nConflicts:");
     fs::write(tree.join("DEBIAN/control"), control).expect("written");
     succeed(Command::new("dpkg-deb").args(["-Znone", "--build"]).args([&tree, &first]));
     fs::remove_dir_all(pages).expect("removed");
