@@ -31,6 +31,8 @@ pub fn has_expired_certificate(state: &State, now: Timestamp, inspect: Inspect) 
 
 pub fn fill(state: &State, document: &mut IngressDocument, now: Timestamp, inspect: Inspect) {
     fill_certificates(state, document, now, inspect);
+    let passed = state.ingress.former_tls.iter().filter(|(_, tls)| **tls == FormerTls::Foreign).map(|(name, _)| name);
+    document.passed_names = passed.filter(|name| !document.certificates.contains_key(*name)).cloned().collect();
     withhold(document, names_of_plain_wildcards(state, document));
     crate::early_redirects::postpone(state, document);
 }
@@ -39,7 +41,7 @@ pub fn fill(state: &State, document: &mut IngressDocument, now: Timestamp, inspe
 #[must_use]
 pub fn withheld_names(state: &State, now: Timestamp, inspect: Inspect) -> BTreeMap<String, String> {
     let routes = || state.ingress.routes().map(|(.., route)| route);
-    if !routes().any(|route| route.host.starts_with('*') && route.tls == Tls::None)
+    if !routes().any(|route| route.host.starts_with('*') && matches!(route.tls, Tls::None | Tls::Passthrough))
         || !routes().any(|route| is_waiting(&state.ingress, route, now))
     {
         return BTreeMap::new();
@@ -47,7 +49,8 @@ pub fn withheld_names(state: &State, now: Timestamp, inspect: Inspect) -> BTreeM
     let mut document = crate::ingress::document(state);
     fill(state, &mut document, now, inspect);
     let served: BTreeSet<&str> = document.routes.iter().map(|served| served.route.host.as_str()).collect();
-    let withheld = routes().filter(|route| !served.contains(route.host.as_str()));
+    let withheld =
+        routes().filter(|route| !served.contains(route.host.as_str()) || document.passed_names.contains(&route.host));
     withheld
         .filter_map(|route| Some((route.host.clone(), wider_name(&route.host, |name| served.contains(name))?)))
         .collect()
@@ -58,7 +61,7 @@ pub(crate) fn fill_certificates(state: &State, document: &mut IngressDocument, n
     let of_secrets = LazyCell::new(|| {
         let former = ingress.former_tls.values().filter_map(|tls| match tls {
             FormerTls::Certificate(pem) => Some(pem.clone()),
-            FormerTls::Plain | FormerTls::Passthrough(..) => None,
+            FormerTls::Plain | FormerTls::Passthrough(..) | FormerTls::Foreign => None,
         });
         let current = ingress.routes().filter(|(.., route)| matches!(route.tls, Tls::Secret { .. }));
         let mut by_name = BTreeMap::new();

@@ -357,6 +357,9 @@ pub struct IngressDocument {
     /// The certificates and keys for TLS-ALPN-01 challenges, by host name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub alpn_challenges: BTreeMap<String, Content>,
+    /// The names that the wildcard of another stack still passes through, in spite of their access rules: they have had no certificate.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub passed_names: Vec<String>,
     /// The host that gets this document is drained.
     #[serde(default, skip_serializing_if = "is_false")]
     pub is_drained: bool,

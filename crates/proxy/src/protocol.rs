@@ -156,6 +156,9 @@ pub struct Host {
     /// Gets the TLS connections for this name, instead of `routes`.
     #[serde(skip_serializing_if = "is_default")]
     pub tcp: Option<Route>,
+    /// Until it has a certificate, a wildcard passes it through although it has access rules.
+    #[serde(skip_serializing_if = "is_default")]
+    pub is_passed: bool,
 }
 
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

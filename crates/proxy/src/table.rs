@@ -172,7 +172,9 @@ impl Table {
             let was_passed = || {
                 tls::tcp_route(previous, &name).is_some_and(|old| is_old_proxy(old) && !old.config.options.is_closed)
             };
-            host.is_pending = host.https && host.certificate.is_none() && (host.routes().all(is_open) || was_passed());
+            let is_passed = config.is_passed && host.routes().all(|route| !route.config.options.is_closed);
+            host.is_pending =
+                host.https && host.certificate.is_none() && (host.routes().all(is_open) || is_passed || was_passed());
             hosts.insert(key.to_owned(), host);
         }
         table
@@ -303,6 +305,23 @@ mod tests {
             config.hosts.entry("a.test".to_owned()).or_default().https = true;
             let table = Table::new(config, &Table::default(), &mut Upstreams::new(1));
             assert_eq!(tls::tcp_route(&table, "a.test").unwrap().host, wildcard);
+        }
+    }
+
+    #[test]
+    fn a_new_proxy_passes_a_protected_name_through_only_if_it_is_told_to() {
+        for (is_passed, is_closed) in [(true, false), (false, false), (true, true)] {
+            let (mut config, mut passed, mut own) =
+                (Routes::default(), protocol::Route::default(), protocol::Route::default());
+            (passed.options.passthrough, own.options.is_closed) = (true, is_closed);
+            own.allow.push("192.0.2.0/24".parse().unwrap());
+            config.hosts.entry("*".to_owned()).or_default().tcp = Some(passed);
+            let routes = [("/".to_owned(), own)].into();
+            config
+                .hosts
+                .insert("a.test".to_owned(), protocol::Host { https: true, routes, is_passed, ..Default::default() });
+            let table = Table::new(config, &Table::default(), &mut Upstreams::new(1));
+            assert_eq!(tls::tcp_route(&table, "a.test").is_some(), is_passed && !is_closed);
         }
     }
 

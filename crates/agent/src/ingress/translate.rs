@@ -42,6 +42,7 @@ pub(super) fn routes(document: &IngressDocument) -> Routes {
                 .filter(|_| route.tls.is_terminated())
                 .map(options::text),
             maintenance: document.maintenance.get(&route.host).cloned(),
+            is_passed: document.passed_names.contains(&route.host),
             ..Host::default()
         });
         host.https &= route.tls != Tls::None;

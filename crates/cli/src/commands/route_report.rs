@@ -105,8 +105,10 @@ impl RouteReport {
         view.routes.iter().filter_map(unserved).for_each(|warning| output::warning(&warning));
         for address in &self.closed {
             let (host, path) = address.split_at(address.find('/').unwrap_or(0));
-            let [old, new] = [&self.routes, &view.routes]
-                .map(|views| serving_route(views.iter().map(|view| &view.route), host, path));
+            let [old, new] = [&self.routes, &view.routes].map(|views| {
+                let route = serving_route(views.iter().map(|view| &view.route), host, path)?;
+                views.iter().find(|view| view.route == *route).map(|view| (&view.service, route))
+            });
             if closed_addresses(&view).any(|(_, closed)| closed == address) {
                 output::warning(&format!("{address} stays closed since a restore, until the whole stack is deployed"));
             } else if new.is_some() && old == new {
@@ -137,7 +139,10 @@ impl RouteReport {
 
 fn unserved(view: &RouteView) -> Option<String> {
     if let Some(wildcard) = view.served_by.as_ref().filter(|former| former.starts_with('*')) {
-        return Some(format!("{} stays with `{wildcard}` until all routes of its name can be served", view.url));
+        return Some(format!(
+            "{} stays with `{wildcard}` until its name has a certificate, and all its routes can be served",
+            view.url
+        ));
     }
     (view.route.port.is_some() && view.backends.is_empty()).then(|| format!("{} has no ready task", view.url))
 }

@@ -94,7 +94,9 @@ impl IngressDocument {
                 let is_unfit = |old: &ServedRoute| {
                     new.target() != old.target() || new.admits_more_than(old) || new.has_weaker_tls_than(old)
                 };
-                if was_in_maintenance || old.is_none_or(is_unfit) {
+                let had_moved =
+                    self.passed_names.contains(&route.host) && previous.certificates.contains_key(&route.host);
+                if was_in_maintenance || had_moved || old.is_none_or(is_unfit) {
                     restored.close(stack, address);
                 }
             }

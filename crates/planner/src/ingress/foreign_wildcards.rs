@@ -2,7 +2,7 @@
 //! routes while one of them has such a predecessor, so the two stacks never share requests or options.
 
 use stack_model::ServiceKey;
-use stack_model::ingress::{ANY_HOST, IngressRoute, wildcard_of};
+use stack_model::ingress::{ANY_HOST, IngressRoute, Tls, wildcard_of};
 
 use super::Ingress;
 use super::handover::{Predecessor, visited};
@@ -31,6 +31,17 @@ pub(super) fn predecessor(
     // Its secrets and logins have no meaning in this stack.
     let bare = Predecessor::of((owner, routed, &IngressRoute::new(&old.host, old.port?)), None)?;
     Some(Predecessor { previous: None, earlier: Vec::new(), ..bare })
+}
+
+/// Whether a name is new, and the wildcard of another stack has had its TLS connections. After a restore it may only seem new.
+pub(super) fn was_passed(before: &Ingress, key: &ServiceKey, route: &IngressRoute) -> bool {
+    let is_wider = |old: &IngressRoute| old.host == ANY_HOST || old.host == wildcard_of(&route.host);
+    before.of_stack(&key.stack).all(|(_, routed)| routed.routes.iter().all(|old| old.host != route.host))
+        && before
+            .routes()
+            .any(|(owner, _, old)| old.tls == Tls::Passthrough && owner.stack != key.stack && is_wider(old))
+        && before.restored.as_ref().is_none_or(|restored| restored.is_compared)
+        && !had_moved(before, key, route)
 }
 
 /// Whether the `forward_auth` of a route names a service of the stack that has not worked yet.

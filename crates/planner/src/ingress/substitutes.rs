@@ -8,7 +8,7 @@ use stack_model::{Content, ServiceKey, Timestamp};
 
 use super::certificates::Issuer;
 use super::handover::replaced;
-use super::{Ingress, certificate};
+use super::{Ingress, certificate, foreign_wildcards};
 use crate::shared_map::sides;
 use crate::state::State;
 
@@ -19,6 +19,8 @@ pub enum FormerTls {
     Certificate(Content),
     Plain,
     Passthrough(ServiceKey, Box<IngressRoute>),
+    /// The wildcard of another stack has passed it through.
+    Foreign,
 }
 
 #[must_use]
@@ -41,6 +43,11 @@ pub(super) fn track(before: &State, state: &mut State) {
             if let Some((owner, _, wider)) = wider.filter(|(.., old)| old.tls == Tls::Passthrough) {
                 let own = Box::new(IngressRoute { host: route.host.clone(), ..wider.clone() });
                 former.insert(route.host.clone(), FormerTls::Passthrough(owner.clone(), own));
+            }
+        }
+        for (key, route) in new.iter().flat_map(|(key, new)| new.routes.iter().map(move |route| (key, route))) {
+            if foreign_wildcards::was_passed(&before.ingress, key, route) {
+                former.insert(route.host.clone(), FormerTls::Foreign);
             }
         }
         let Some((key, old)) = old else { continue };
@@ -70,7 +77,8 @@ pub(super) fn track(before: &State, state: &mut State) {
     let names: BTreeSet<String> =
         waiting.flat_map(|(.., route)| [route.host.clone(), wildcard_of(&route.host)]).collect();
     let is_needed = |(host, tls): &(String, FormerTls)| {
-        names.contains(host) || (*tls != FormerTls::Plain && names.contains(&wildcard_of(host)))
+        names.contains(host)
+            || (!matches!(tls, FormerTls::Plain | FormerTls::Foreign) && names.contains(&wildcard_of(host)))
     };
     state.ingress.former_tls = former.into_iter().filter(is_needed).collect();
 }

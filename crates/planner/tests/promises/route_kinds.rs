@@ -244,6 +244,27 @@ fn a_site_stays_with_a_plain_wildcard_until_it_has_a_certificate() {
 }
 
 #[test]
+fn every_host_learns_which_protected_names_the_old_proxy_keeps_until_their_certificate() {
+    let filled = |cluster: &Cluster| {
+        let mut document = document(&cluster.state);
+        stack_impact::substitutes::fill(&cluster.state, &mut document, cluster.now, |_| None);
+        document
+    };
+    let mut cluster = with_wildcard("*", Kind::Proxy);
+    for version in [1, 2] {
+        cluster.deploy(spec(&[("a", version, "x.test", Kind::Paths)]));
+        cluster.settle_over_time();
+        assert_eq!(filled(&cluster).passed_names, ["x.test"]);
+        assert_eq!(stack_impact::substitutes::withheld_names(&cluster.state, cluster.now, |_| None)["x.test"], "*");
+    }
+    let (mut backup, mut later) = (filled(&cluster), document(&cluster.state));
+    later.certificates.insert("x.test".to_owned(), stack_model::Content(Vec::new()));
+    backup.restored = Some(RestoredRoutes { since: u64::MAX, ..RestoredRoutes::default() });
+    backup.keep_protection(&later);
+    assert!(backup.restored.unwrap().closed.keys().map(ToString::to_string).eq(["app"]));
+}
+
+#[test]
 fn a_wildcard_does_not_lead_to_the_port_of_another_kind_of_route() {
     let mut cluster = deployed(1, spec(&[("a", 1, "x.test", Kind::Tcp)]));
     let task = cluster.active("app/a")[0].id;
