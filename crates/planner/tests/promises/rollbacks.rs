@@ -173,11 +173,15 @@ fn an_abort_or_a_rollback_completes_the_rollback_of_one_service_during_a_release
             let worker = service(&format!("worker:{number}")).with(|spec| spec.canary = Some(1));
             stack("app", [("web", service(&format!("web:{number}"))), ("worker", worker)])
         };
-        let mut cluster = deployed(1, version(1));
+        let mut cluster = deployed(1, version(0));
+        cluster.deploy(version(1));
+        cluster.settle_over_time();
+        control(&mut cluster, RolloutAction::Promote).unwrap();
+        cluster.settle_over_time();
         cluster.deploy(version(2));
         cluster.settle_over_time();
         assert!(roll_back(&mut cluster, Scope::Service(&key("app/web").service)));
-        for is_first in [true, false] {
+        for (is_first, is_abort) in [(true, is_abort), (false, is_abort), (false, false)] {
             let changed = if is_abort {
                 control(&mut cluster, RolloutAction::Abort).unwrap().changed
             } else {

@@ -195,8 +195,10 @@ impl<'a> History<'a> {
                 && one.record.is_some_and(|record| record.outcome == ReleaseOutcome::RolledBack)
         };
         let before = self.all.iter().find(|one| Some(one.revision) < arrival.map(|arrival| arrival.revision));
-        let arrival = arrival.filter(|_| self.scope == Scope::Latest || !before.is_some_and(is_cancelled))?;
-        Some((*arrival, self.restored_by(arrival)?))
+        let restored = self.restored_by(arrival?)?;
+        // That of a service's rollback may instead complete it.
+        let cancelled = before.filter(|one| is_cancelled(one) && self.restored_by(one) != Some(restored));
+        (self.scope == Scope::Latest || cancelled.is_none()).then_some((*arrival?, restored))
     }
 
     /// Whether a rollback has restored all services.
