@@ -335,10 +335,14 @@ fn origin(
             Some(kept) => (kept.service.stack == key.stack).then_some(&kept.route),
             None => Some(old),
         });
-        let on_port: Vec<_> = spoken.filter(|old| old.port == route.port).map(kind).collect();
+        let (service, spoken) = (state.services.get(key)?, spoken.filter(|old| old.port == route.port));
+        // A further site may need the new tasks. A renamed one has no other name to be served by.
+        let is_added = service.version == state.revision
+            && spoken.clone().all(|old| service.spec.ingress.iter().any(|new| new.host == old.host));
+        let on_port: Vec<_> = spoken.map(kind).collect();
         let is_other_kind = !on_port.is_empty() && !on_port.contains(&kind(route));
-        let is_bypass = protection::is_bypassed(routed, state.services.get(key)?, route);
-        let can_serve = !(on_port.is_empty() || is_other_kind || is_bypass);
+        let is_bypass = protection::is_bypassed(routed, service, route);
+        let can_serve = !(on_port.is_empty() || is_other_kind || is_bypass || is_added);
         let wildcard = if can_serve { None } else { foreign_wildcards::predecessor(before, state, key, route) };
         return (is_other_kind || is_bypass || wildcard.is_some()).then_some((state.revision, wildcard));
     };

@@ -220,6 +220,24 @@ fn a_site_stays_with_the_wildcard_of_another_stack_until_it_can_be_served() {
 }
 
 #[test]
+fn a_further_site_of_a_service_stays_with_the_wildcard_until_the_new_tasks_work() {
+    let both = |version| spec(&[("a", version, "x.test", Kind::Https), ("a", version, "y.test", Kind::Https)]);
+    let servers = |cluster: &Cluster| ["x.test", "y.test"].map(|host| server(cluster, host));
+    let mut cluster = with_wildcard("*", Kind::Proxy);
+    cluster.deploy(spec(&[("a", 1, "x.test", Kind::Https)]));
+    cluster.settle_over_time();
+    let mut unchanged = cluster.clone();
+    unchanged.deploy(both(1));
+    assert_eq!(servers(&unchanged), ["app/a"; 2]);
+    cluster.deploy(both(2));
+    settle_with_broken(&mut cluster, "a");
+    assert_eq!(servers(&cluster), ["app/a", "old/proxy"]);
+    cluster.deploy(both(3));
+    cluster.settle_over_time();
+    assert_eq!(servers(&cluster), ["app/a"; 2]);
+}
+
+#[test]
 fn a_site_that_cannot_be_served_does_not_fall_to_a_new_wildcard_of_its_own_stack() {
     let mut cluster = with_wildcard("*", Kind::Proxy);
     cluster.deploy(spec(&[("a", 1, "x.test", Kind::Paths), ("b", 1, "*.test", Kind::Https)]));
