@@ -15,7 +15,7 @@ use prometheus_client::registry::Registry;
 use stack_agent::ingress::Ingress;
 use stack_agent::network::encryption::KeyRing;
 use stack_agent::network::standalone::StandaloneContainers;
-use stack_agent::reconcile::ledger::{Ledger, SharedLedger};
+use stack_agent::reconcile::ledger::{Ledger, LedgerError, SharedLedger};
 use stack_agent::reconcile::metrics::AgentMetrics;
 use stack_agent::reconcile::{Contact, Reconciler};
 use stack_agent::runtime::engine_host::EngineHost;
@@ -429,7 +429,14 @@ impl Daemon {
         let usage = Usage::new(&self.engine, &self.configuration.state_directory);
         usage.register(&mut registry);
         let agent_directory = self.configuration.state_directory.join("agent");
-        let ledger = Ledger::open(&agent_directory, node)?;
+        let ledger = match Ledger::open(&agent_directory, node) {
+            Err(LedgerError::ForeignNode { offered, .. }) => {
+                tracing::warn!(former = %offered, "this host has lost its former identity, and forgets the tasks of that");
+                std::fs::remove_dir_all(&agent_directory)?;
+                Ledger::open(&agent_directory, node)?
+            }
+            opened => opened?,
+        };
         let networks = Networks::new(ledger.networks().clone());
         let tunnels = Tunnels::open(
             self.configuration.tunnels.clone(),

@@ -197,3 +197,19 @@ fn a_host_that_leaves_while_its_daemon_starts_can_join_again() {
     on_soon(&cluster, "node3", &["cluster", "join", "--token-file", &token, "--advertise", &own, &first]);
     cluster.down();
 }
+
+#[test]
+fn a_host_that_has_lost_its_identity_joins_as_a_new_one() {
+    let cluster = crate::cluster(2, 1, &[]);
+    let project = "name: shop\nservices: {web: {image: 'busybox:test', command: [sleep, '9999'], init: true, deploy: {mode: global}}}";
+    cluster.stack_ok(&["deploy", &cluster.file("app.yml", project), "--stable", "0s"]);
+    let token = cluster.file("token", &cluster.stack_ok(&["cluster", "token", "worker", "--quiet"]));
+    cluster.dev(&["kill", "node2"]);
+    std::fs::remove_file(cluster.host_directory("node2").join("state/identity.json")).unwrap();
+    cluster.stack_ok(&["node", "rm", "--force", "node2"]);
+    cluster.dev(&["restart", "node2"]);
+    let (own, first) = (address(&cluster, "node2"), address(&cluster, "node1"));
+    on_ok(&cluster, "node2", &["cluster", "join", "--token-file", &token, "--advertise", &own, &first]);
+    cluster.wait_ready("shop/web", 2);
+    cluster.down();
+}
