@@ -169,7 +169,7 @@ pub async fn restore(session: &Session, opened: Opened, advertise: Option<Socket
         "users and tokens that were revoked since then are valid again: check `stack user ls` and `stack token ls`",
     );
     output::warning(
-        "routes lack their later access rules until a deploy. Only a host that returns with such a rule closes its path",
+        "routes lack their later access rules until a deploy, and removed ports are open again. Only a host that returns and knows better closes them",
     );
     output::note(
         "later changes of that state are lost, but newer tasks and volumes stay: deploy the current files. Stacks that were \

@@ -94,8 +94,9 @@ fn waiting(state: &State) -> Option<&Reconciliation> {
 pub fn awaited_hosts(state: &State) -> Option<String> {
     let names: Vec<String> = waiting(state)?.pending.iter().map(|node| node_name(state, *node)).collect();
     Some(format!(
-        "{}, which has not reported since the cluster was restored. If a host is lost: stack node rm --force NODE",
-        names.join(", ")
+        "{}, which {} not reported since the cluster was restored. If a host is lost: stack node rm --force NODE",
+        names.join(", "),
+        if names.len() > 1 { "have" } else { "has" }
     ))
 }
 

@@ -224,6 +224,11 @@ fn a_difference_in_meaning_is_named() {
             "untranslated: b: the networks in",
         ),
         ("environment: {CADDY_DOCKER_CADDYFILE_PATH: /Caddyfile}", "untranslated: a: the Caddyfile"),
+        (
+            "labels: {traefik.http.routers.b.rule: Host(`b.test`), traefik.http.routers.b.middlewares: hide, \
+             traefik.http.middlewares.hide.replacepathregex.regex: ^/x, traefik.http.middlewares.hide.replacepathregex.replacement: /y}",
+            "`hide` sees the path with its escapes",
+        ),
         ("environment: {VIRTUAL_HOST: '*.b.test'}", "note: `*.b.test` matches one label"),
         (
             "labels: {traefik.http.routers.b.rule: Host(`b.test`), traefik.http.routers.b.middlewares: cut, \

@@ -112,7 +112,10 @@ fn apply(configuration: &Configuration<'_>, name: &str, unread: &mut Unread, rou
         }
         "addprefix" => route.set_rewrite("^", &unread.take("prefix")?),
         "replacepath" => route.set_rewrite("^.*", &unread.take("path")?),
-        "replacepathregex" => route.set_rewrite(&unread.take("regex")?, &unread.take("replacement")?),
+        "replacepathregex" => {
+            route.set_rewrite(&unread.take("regex")?, &unread.take("replacement")?);
+            route.notes.push(format!("unlike in Traefik, `{name}` sees the path with its escapes, and so cannot block one; that needs a route with `allow`"));
+        }
         "compress" => {
             route.set("compress", unread.settings.remove("compress").is_none_or(|value| value != "false"));
             unread.skip(&["minresponsebodybytes", "encodings", "defaultencoding"]);
