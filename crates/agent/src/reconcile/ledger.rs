@@ -42,7 +42,13 @@ pub fn is_changed(present: &Assignment, offered: &Assignment) -> Result<bool, Le
     if offered == present {
         return Ok(false);
     }
-    if offered.generation <= present.generation {
+    let without_dependencies = |assignment: &Assignment| {
+        let mut assignment = assignment.clone();
+        assignment.tasks.values_mut().for_each(|task| task.depends_on.clear());
+        assignment
+    };
+    // Only they change within a generation.
+    if offered.generation <= present.generation && without_dependencies(offered) != without_dependencies(present) {
         return Err(LedgerError::Stale { offered: offered.generation, present: present.generation });
     }
     Ok(true)
@@ -304,6 +310,20 @@ mod tests {
         assert_eq!(ledger.assignment().generation, 7);
         let foreign = Assignment { node: NodeId::from_bits(2), ..assignment(9) };
         assert!(matches!(ledger.accept(foreign), Err(LedgerError::ForeignNode { .. })));
+    }
+
+    #[test]
+    fn only_dependencies_may_differ_within_a_generation() {
+        let with = |image: &str, depends_on: &[&str]| {
+            let spec = serde_json::json!({"container": {"image": {"reference": image}}});
+            let task = serde_json::json!({
+                "service": "shop/web", "slot": {"replica": 1}, "spec": spec, "desired": "running", "depends_on": depends_on,
+            });
+            let task = serde_json::from_value(task).expect("a task");
+            Assignment { tasks: [(stack_model::TaskId::from_bits(3), task)].into(), ..assignment(7) }
+        };
+        assert!(matches!(is_changed(&with("web", &[]), &with("web", &["db"])), Ok(true)));
+        assert!(matches!(is_changed(&with("web", &[]), &with("other", &[])), Err(LedgerError::Stale { .. })));
     }
 
     #[tokio::test]
