@@ -319,7 +319,7 @@ fn backend_request(
         // Without it, hyper would drop the body of a GET.
         fields.insert(header::TRANSFER_ENCODING, HeaderValue::from_static("chunked"));
     }
-    route.options.request_headers.apply(fields);
+    route.options.request_headers.apply_to_request(fields);
     request.extensions.clear();
     transport::set_target(&mut request, target, is_http2, route.config.options.transport.tls).ok_or(BAD_TARGET)?;
     Ok(Request::from_parts(request, body))

@@ -167,10 +167,11 @@ pub fn remove_hop_by_hop(headers: &mut HeaderMap, is_unwanted: impl Fn(&str) -> 
     names.iter().for_each(|name| drop(headers.remove(name)));
 }
 
-/// CGI and WSGI servers read `_` in a name as `-`.
+/// CGI and WSGI servers read `_` in a name as `-`, and PHP also `.`.
 fn is_forwarding(name: &str) -> bool {
     let is_hyphenated = |name: &str| name.starts_with("x-forwarded-") || name == "x-real-ip" || name == "forwarded";
-    is_hyphenated(name) || (name.starts_with('x') && name.contains('_') && is_hyphenated(&name.replace('_', "-")))
+    is_hyphenated(name)
+        || (name.starts_with('x') && name.contains(['_', '.']) && is_hyphenated(&name.replace(['_', '.'], "-")))
 }
 
 /// Rewrites the headers of a request for a task.
@@ -238,6 +239,7 @@ mod tests {
             ("connection", "x-real-ip, x-hop, host"),
             ("x-hop", "1"),
             ("x_forwarded_for", "6.6.6.6"),
+            ("x.forwarded.for", "6.6.6.6"),
             ("x-forwarded-user", "root"),
             ("forwarded", "for=6.6.6.6"),
             ("x-forwarded-host", "evil.test"),

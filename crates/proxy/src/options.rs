@@ -116,14 +116,16 @@ pub fn admit(route: &Route, origin: Origin) -> Result<(), Rejection> {
 }
 
 /// CGI, WSGI and PHP read other punctuation in a name as `-`.
-pub fn remove_identity(route: &Route, headers: &mut HeaderMap) {
+fn remove_spellings(headers: &mut HeaderMap, header: &str) {
     let folded = |byte: u8| if byte.is_ascii_alphanumeric() { byte } else { b'-' };
-    for identity in &route.config.options.identity_headers {
-        let is_same = |name: &&HeaderName| name.as_str().bytes().map(folded).eq(identity.bytes().map(folded));
-        while let Some(name) = headers.keys().find(is_same).cloned() {
-            headers.remove(name);
-        }
+    let is_same = |name: &&HeaderName| name.as_str().bytes().map(folded).eq(header.bytes().map(folded));
+    while let Some(name) = headers.keys().find(is_same).cloned() {
+        headers.remove(name);
     }
+}
+
+pub fn remove_identity(route: &Route, headers: &mut HeaderMap) {
+    route.config.options.identity_headers.iter().for_each(|identity| remove_spellings(headers, identity));
 }
 
 /// Adds the identity of an admitted client to its request.
@@ -149,7 +151,13 @@ impl HeaderEdits {
         edits.iter().map(|(name, value)| Ok((name.try_into()?, value.try_into()?))).collect::<Result<_, _>>().map(Self)
     }
 
-    pub fn apply(&self, headers: &mut HeaderMap) {
+    /// A client must not set these headers in another spelling.
+    pub fn apply_to_request(&self, headers: &mut HeaderMap) {
+        self.0.iter().for_each(|(name, _)| remove_spellings(headers, name.as_str()));
+        self.apply(headers);
+    }
+
+    fn apply(&self, headers: &mut HeaderMap) {
         for (name, value) in &self.0 {
             if value.is_empty() {
                 headers.remove(name);

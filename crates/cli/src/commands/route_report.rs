@@ -203,6 +203,9 @@ fn lost_between_stacks(before: &[RouteView], after: &[RouteView], all: &[RouteVi
 /// Pure. Lost routes, and hosts that visitors cannot use.
 fn warnings(before: &[RouteView], after: &[RouteView], now: Timestamp) -> BTreeSet<String> {
     let lost = before.iter().filter_map(|old| match successor(old, after) {
+        None if old.maintenance => {
+            Some(format!("{} no longer has a route, nor its maintenance page: a wildcard may serve it", old.url))
+        }
         None => Some(format!("{} no longer has a route", old.url)),
         Some(new) if old.maintenance && !new.maintenance => {
             Some(format!("{} is no longer in maintenance", old.route.host))
@@ -295,6 +298,7 @@ mod tests {
             Vec::from_iter(warnings(&before, &after, Timestamp(0))),
             ["a.test no longer has TLS", "b.test is no longer in maintenance"]
         );
+        assert!(warnings(&before[1..], &[], Timestamp(0)).first().unwrap().contains("nor its maintenance page"));
     }
 
     #[test]

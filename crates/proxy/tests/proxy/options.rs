@@ -18,9 +18,9 @@ async fn headers_are_set_and_removed_also_in_responses_of_the_proxy() {
     proxy.route("/").options.request_headers = edits([("host", "inner"), ("x-debug", "")]);
     proxy.route("/").options.response_headers = edits([("x-frame-options", "DENY"), ("content-type", "")]);
     proxy.update().await;
-    let response = proxy.send("GET /", "X-Debug: 1\r\n").await;
+    let response = proxy.send("GET /", "X-Debug: 1\r\nX_Debug: 1\r\n").await;
     assert!(response.contains("> host: inner\n") && response.contains("x-frame-options: DENY\r\n"), "{response}");
-    assert!(!response.contains("x-debug") && !response.contains("content-type"), "{response}");
+    assert!(!response.contains("debug") && !response.contains("content-type"), "{response}");
     proxy.set_backends(&[]);
     proxy.update().await;
     assert!(proxy.send("GET /", "").await.contains("x-frame-options: DENY\r\n"));
