@@ -7,7 +7,7 @@ use stack_model::release::ReleaseOutcome;
 use stack_model::{ServiceKey, ServiceSpec, Slot, Task, Timestamp};
 
 use crate::rollout::{Needs, stand_ins};
-use crate::schedule::matches_constraints;
+use crate::schedule::{fits_an_empty_node, matches_constraints};
 use crate::state::{Service, State};
 
 /// The definitions of a service back to the last one that is known to work, newest first. Empty if that is the present one.
@@ -63,7 +63,9 @@ fn is_surplus_for_later(state: &State, service: &Service, task: &Task) -> bool {
     let released = || since_proven(state, &task.service).first().copied().flatten();
     let is_update = service.rollout.stable().is_some() || service.rollout.is_rollback();
     let is_rolling = is_update && !service.rollout.is_requested_rollback() && service.spec.update.parallelism != 0;
-    (service.rollout.is_gated() || service.rollout.has_canaries() || is_rolling)
+    // They count for `max_replicas_per_node`.
+    let is_in_the_way = || service.unplaced.is_some() && fits_an_empty_node(state, &task.service, service);
+    (service.rollout.is_gated() || service.rollout.has_canaries() || (is_rolling && !is_in_the_way()))
         && service.spec.mode.slots().is_some_and(|count| count > 0 && task.slot > Slot::Replica(count))
         && released().is_some_and(|released| released.mode == service.spec.mode)
 }

@@ -20,10 +20,11 @@ pub(crate) fn is_needed(
 ) -> bool {
     let successors = renames::successors(state, key, old);
     let stable = successors.first().and_then(|_| old.as_stable());
-    let old = stable.as_ref().unwrap_or(old);
-    if successors.is_empty() || is_in_the_way(state, key, old) {
+    // Its tasks may have either version.
+    if successors.is_empty() || stable.iter().chain([old]).any(|version| is_in_the_way(state, key, version)) {
         return false;
     }
+    let old = stable.as_ref().unwrap_or(old);
     let are_several = old
         .spec
         .mode

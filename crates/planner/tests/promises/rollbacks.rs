@@ -537,6 +537,14 @@ fn the_lower_count_of_a_release_waits_until_its_version_works() {
 }
 
 #[test]
+fn surplus_tasks_do_not_keep_the_new_version_from_its_host() {
+    let mut cluster = deployed(1, stack("app", [("web", service("web:1").replicas(3))]));
+    let web = service("web:2").with(|spec| spec.placement.max_replicas_per_node = Some(1));
+    cluster.deploy(stack("app", [("web", web)]));
+    assert_eq!(running(&mut cluster), ["web:2"]);
+}
+
+#[test]
 fn the_lower_count_of_a_release_waits_for_its_promotion() {
     let version =
         |image, count| stack("app", [("web", service(image).replicas(count).with(|spec| spec.canary = Some(1)))]);
