@@ -73,6 +73,9 @@ pub struct RollbackResponse {
     /// Warnings about data that services can no longer access.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub data_warnings: Vec<String>,
+    /// Such as a scaling that a rollback does not keep.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
 }
 
 /// One version of a stack.

@@ -429,6 +429,9 @@ pub struct WrittenWithWarnings {
     /// Such as storage that new replicas do not share, or an interrupted migration.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub data_warnings: Vec<String>,
+    /// Such as a scaling that a rollback does not keep.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
 }
 
 /// One image on one host.

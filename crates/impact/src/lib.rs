@@ -15,5 +15,6 @@ pub mod limits;
 pub mod origin;
 pub mod removal;
 pub mod restored;
+pub mod rollback;
 pub mod substitutes;
 pub mod watchers;

@@ -67,10 +67,14 @@ pub(crate) fn plan_stacks(
             }
             // A release is evaluated after the pending changes of its stack, one of which may be an automatic rollback.
             Some(stack) if own.is_empty() => match (stack.release_in_progress(), evaluate(state, stack, now)) {
-                (Some((version, release)), Some(Evaluation::Decided(verdict))) => {
+                (Some((version, release)), Some(Evaluation::Decided(mut verdict))) => {
                     let target = (release.atomic && verdict.outcome.is_failure())
                         .then(|| rollback::of_failed(state, stack, verdict.failed_service.as_ref()))
                         .flatten();
+                    let restored = target.as_ref().and_then(|target| target.spec(stack));
+                    for dropped in restored.iter().flat_map(|spec| rollback::dropped_scalings(stack, spec)) {
+                        verdict.reason = verdict.reason.map(|reason| format!("{reason}; {dropped}"));
+                    }
                     verdicts.push(Change::DecideRelease {
                         stack: name.clone(),
                         revision: version.revision,

@@ -78,6 +78,9 @@ pub struct Release {
     /// For a failed release: those of them that worked by the next deploy. The undo of that one returns to them.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub recovered: BTreeSet<ServiceName>,
+    /// The scheduled jobs whose runs in their definition had only failed when the next release began.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub failed_jobs: BTreeSet<ServiceName>,
     pub outcome: ReleaseOutcome,
     /// Why it did not succeed.
     pub reason: Option<String>,
@@ -157,8 +160,10 @@ pub(crate) fn begin(
         last.end(Verdict { outcome: ReleaseOutcome::Superseded, reason, failed_service: None, unproven }, now);
         last.successor = Some(revision);
     }
-    let (mut unproven, LateEvidence { recovered, disproved }) = (BTreeSet::new(), &evidence.unwrap_or_default());
+    let mut unproven = BTreeSet::new();
+    let LateEvidence { recovered, disproved, failed_jobs } = &evidence.unwrap_or_default();
     if let Some(last) = before.as_mut().and_then(|stack| stack.latest_release_mut()) {
+        last.failed_jobs.clone_from(failed_jobs);
         // A failed release stays unfit as the target of `stack rollback`.
         if last.outcome == ReleaseOutcome::Succeeded {
             last.unproven = &(&last.unproven - recovered) | disproved;

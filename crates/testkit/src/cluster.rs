@@ -368,5 +368,5 @@ impl Cluster {
 #[must_use]
 pub fn rollback_of(stack: &stack_planner::Stack, scope: Scope<'_>) -> Option<(u64, StackSpec)> {
     let Choice::Restore(target) = rollback::choose(stack, scope)? else { return None };
-    Some((target.revision, rollback::restored(stack, scope, &target)?))
+    Some((target.revision, stack_impact::rollback::restored(stack, scope, &target)?))
 }

@@ -132,6 +132,7 @@ pub async fn rollback(
         .await?;
     let what = service.as_ref().map_or_else(|| format!("stack {stack}"), |key| format!("service {key}"));
     done.data_warnings.iter().for_each(|warning| output::data_warning(warning));
+    done.warnings.iter().for_each(|warning| output::warning(warning));
     if done.changed {
         output::progress(&format!("{what} is rolled back to revision {}", done.to));
     } else {

@@ -41,6 +41,7 @@ pub async fn run(session: &Session, command: RolloutCommand) -> Result<ExitCode,
             Err(error) => return Err(suggest_stack(&client, error.into(), stack).await),
         };
     written.data_warnings.iter().for_each(|warning| output::data_warning(warning));
+    written.warnings.iter().for_each(|warning| output::warning(warning));
     output::progress(&match action {
         RolloutAction::Pause => {
             format!("the rollout of {stack} is paused; `stack rollout resume {stack}` continues it")

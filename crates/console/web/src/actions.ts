@@ -7,7 +7,7 @@ import type { Action } from "./ui/confirm";
 const HOUR = 3_600_000;
 
 const withWarnings = (message: string) => (written: Schemas["WrittenWithWarnings"]) =>
-  [message, ...(written.data_warnings ?? [])].join(". Warning: ");
+  [message, ...(written.data_warnings ?? []), ...(written.warnings ?? [])].join(". Warning: ");
 
 export const restart = (key: string): Action => ({
   verb: "Restart",

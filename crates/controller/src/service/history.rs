@@ -7,12 +7,13 @@ use stack_api::changes::{RollbackRequest, RollbackResponse, VersionView};
 use stack_api::releases::{DiffQuery, DiffView, RollbackQuery, ServiceDiff};
 use stack_api::views::{ImageSource, PlanAction, ResolvedImage};
 use stack_impact::changes::{of_versions, resource_differences};
+use stack_impact::rollback::{restored, with_late_evidence};
 use stack_model::release::ReleaseKind;
 use stack_model::spec::Image;
 use stack_model::{Contents, FileKind, ServiceKey, ServiceName, StackName, StackSpec};
 use stack_planner::Stack;
 use stack_planner::release::ReleaseOptions;
-use stack_planner::release::rollback::{Choice, Scope, choose, restored, with_late_evidence};
+use stack_planner::release::rollback::{Choice, Scope, choose};
 use stack_planner::volumes::reconciliation::check_replaceable;
 
 use super::{Context, Failure, partial_deploy, preview, releases, restored_routes, signed};
@@ -219,10 +220,11 @@ pub async fn rollback(
     let mut data_warnings = super::data_warnings::of_stack(context, &state, after, None);
     data_warnings.extend(kept);
     data_warnings.extend(restored_routes::warnings(&state, after.0));
+    let warnings = stack_impact::rollback::warnings(stack, after.0);
     let revision = stack.revision;
     let command = releases::command(&state, (spec, Contents::new()), Some(revision), services, options);
     let applied = context.propose(command).await?;
     data_warnings.extend(releases::interrupted_jobs(context, &state, &name).await);
     let changed = applied.changed && applied.revision != revision;
-    Ok(RollbackResponse { revision: applied.revision, changed, to, data_warnings })
+    Ok(RollbackResponse { revision: applied.revision, changed, to, data_warnings, warnings })
 }

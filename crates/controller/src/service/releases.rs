@@ -85,12 +85,14 @@ pub async fn control_rollout(
     let warnings = |spec: &StackSpec| data_warnings::of_stack(context, &state, (spec, &Contents::new()), None);
     let mut data_warnings = restored.as_ref().map(warnings).unwrap_or_default();
     data_warnings.extend(restored.iter().flat_map(|spec| restored_routes::warnings(&state, spec)));
+    let undone = state.stacks.get(&stack).zip(restored.as_ref());
+    let warnings = undone.map(|(stack, spec)| stack_impact::rollback::warnings(stack, spec)).unwrap_or_default();
     let Written { revision, changed } = match command {
         Some(command) => context.write(command).await?,
         None => Written { revision: state.revision, changed: false },
     };
     data_warnings.extend(interrupted_jobs(context, &state, &stack).await);
-    Ok(WrittenWithWarnings { revision, changed, data_warnings })
+    Ok(WrittenWithWarnings { revision, changed, data_warnings, warnings })
 }
 
 /// The specification that a command restores, if it is an abort.
@@ -111,7 +113,7 @@ pub(super) async fn with_interrupted_jobs(
     for stack in &stacks {
         data_warnings.extend(interrupted_jobs(context, before, stack).await);
     }
-    WrittenWithWarnings { revision, changed, data_warnings }
+    WrittenWithWarnings { revision, changed, data_warnings, warnings: Vec::new() }
 }
 
 /// Warnings about the jobs that were running before a change, and that it stops.

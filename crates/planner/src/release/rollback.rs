@@ -10,14 +10,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 use stack_model::node::PROTOCOL_0_4;
 use stack_model::release::{ReleaseKind, ReleaseOutcome, RolloutAction};
-use stack_model::{FileKind, ServiceName, ServiceSpec, StackName, StackSpec};
+use stack_model::{ServiceName, ServiceSpec, StackName, StackSpec};
 
 use self::candidates::{History, Released};
 use crate::command::Command;
 use crate::release::Release;
 use crate::release::history::{Version, definition, is_same_service, with_counts_of};
 use crate::release::overlay::Overlay;
-use crate::rollout::verdict;
 use crate::state::{Stack, State};
 
 /// What is to be undone.
@@ -133,15 +132,6 @@ fn mark_untried(stack: &mut Stack) {
             }
         }
     }
-}
-
-/// The stack, with the services of its latest release that have turned out never to work. The next release records those.
-#[must_use]
-pub fn with_late_evidence(state: &State, stack: &Stack) -> Stack {
-    let (mut stack, disproved) = (stack.clone(), verdict::late_evidence(state, stack).disproved);
-    let latest = stack.latest_release_mut().filter(|release| release.outcome == ReleaseOutcome::Succeeded);
-    latest.into_iter().for_each(|release| release.unproven.extend(disproved.clone()));
-    stack
 }
 
 /// `None` if no earlier release is fit.
@@ -279,6 +269,24 @@ pub(crate) fn of_failed(state: &State, stack: &Stack, failed: Option<&ServiceNam
     Some(target)
 }
 
+/// Describes each scaling since the latest release that does not survive the return to `restored`.
+#[must_use]
+pub fn dropped_scalings(stack: &Stack, restored: &StackSpec) -> Vec<String> {
+    let released = stack.latest_release().and_then(|(version, _)| stack.spec_at(version.revision));
+    let describe = |(name, service): (&ServiceName, &ServiceSpec)| {
+        let count = service.mode.slots().filter(|_| service.container.sidecar.is_none())?;
+        (released?.services.get(name)?.mode != service.mode).then_some(())?;
+        let result = match restored.services.get(name).map(|old| old.mode.slots()) {
+            Some(Some(old)) if old == count => return None,
+            Some(Some(old)) => format!("returns to {old}"),
+            Some(None) => "returns to global mode".to_owned(),
+            None => "is removed".to_owned(),
+        };
+        Some(format!("{}/{name} was scaled to {count}, and {result}", stack.spec.name))
+    };
+    stack.spec.services.iter().filter_map(describe).collect()
+}
+
 /// The command for an operator's action. `None` if it would repeat an abort.
 #[must_use]
 pub fn rollout_command(
@@ -310,38 +318,4 @@ impl Release {
     pub(crate) fn is_good(&self) -> bool {
         self.outcome == ReleaseOutcome::Succeeded && self.unproven.is_empty()
     }
-}
-
-/// The specification after a rollback of this scope.
-#[must_use]
-pub fn restored(stack: &Stack, scope: Scope<'_>, target: &Target) -> Option<StackSpec> {
-    let (current, previous) = (&*stack.spec, target.spec(stack)?);
-    let Scope::Service(name) = scope else { return Some(previous) };
-    let mut spec = current.clone();
-    spec.services.insert(name.clone(), previous.services.get(name)?.clone());
-    // Its `pre_start` steps are part of its definition.
-    spec.services.retain(|_, service| service.pre_start_of() != Some(name.as_str()));
-    let steps = previous.services.iter().filter(|(_, service)| service.pre_start_of() == Some(name.as_str()));
-    spec.services.extend(steps.map(|(step, service)| (step.clone(), service.clone())));
-    // The service may need resources that were since removed from the stack. Resources that still exist keep their
-    // current definition for the other services, except for files that only this service reads.
-    let others = |kind: FileKind, key: &str| {
-        let all = current.services.iter();
-        let mut others = all.filter(|(other, spec)| *other != name && spec.pre_start_of() != Some(name.as_str()));
-        others.any(|(_, other)| other.file_keys(kind).any(|used| used == key))
-    };
-    for (key, network) in &previous.networks {
-        spec.networks.entry(key.clone()).or_insert_with(|| network.clone());
-    }
-    for (key, volume) in &previous.volumes {
-        spec.volumes.entry(key.clone()).or_insert_with(|| volume.clone());
-    }
-    for kind in [FileKind::Secret, FileKind::Config] {
-        for (key, file) in previous.files(kind) {
-            if !spec.files(kind).contains_key(key) || !others(kind, key) {
-                spec.files_mut(kind).insert(key.clone(), file.clone());
-            }
-        }
-    }
-    Some(spec)
 }

@@ -3,17 +3,20 @@
 //! The last handled due time is in the replicated state and only moves forward, so each due time starts at most one run, whichever
 //! leader proposes it. The tasks of a run are those created after it started. A deploy therefore neither starts nor interrupts one.
 
+use std::collections::BTreeSet;
+
 use serde::{Deserialize, Serialize};
 use stack_model::job::{Concurrency, JobRun, JobSchedule, MissedFires, RunOutcome};
 use stack_model::node::PROTOCOL_0_4;
-use stack_model::{DesiredState, Milliseconds, Phase, Readiness, ServiceKey, Slot, Task, Timestamp};
+use stack_model::{DesiredState, Milliseconds, Phase, Readiness, ServiceKey, ServiceName, Slot, Task, Timestamp};
 
 use crate::command::{Change, Plan};
 use crate::names::{because, located};
 use crate::rejected::Rejected;
+use crate::release::history::has_same_definition;
 use crate::rollout::jobs::has_succeeded;
 use crate::rollout::{desired_slots, is_current};
-use crate::state::{Service, State};
+use crate::state::{Service, Stack, State};
 use crate::volumes::reconciliation::awaited_hosts;
 
 /// The number of runs kept for each job.
@@ -23,6 +26,7 @@ const MAX_DELAY: Milliseconds = Milliseconds::from_seconds(30);
 /// A run fails when nodes have rejected one of its tasks this often.
 const MAX_REJECTIONS: usize = 3;
 const NO_REPLICAS: &str = "the job is scaled to 0";
+const STOPPED: &str = "the job was stopped";
 
 /// The schedule state of a job.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -46,16 +50,32 @@ impl Runs {
         self.history.iter().rfind(|run| run.outcome != RunOutcome::Skipped && run.id < task.revision)
     }
 
-    pub(crate) fn push(&mut self, run: JobRun) {
+    /// The last success is the evidence that a definition works. Controllers of 0.3 do not keep it.
+    pub(crate) fn push(&mut self, run: JobRun, keeps_success: bool) {
         self.history.push(run);
         if self.history.len() > MAX_RUNS {
             // Skipped runs go first, so that a long run does not push out the results before it.
             let older = self.history.iter().take(MAX_RUNS / 2);
             let skipped = older.clone().position(|run| run.outcome == RunOutcome::Skipped);
-            let ended = older.clone().position(|run| run.outcome != RunOutcome::Running);
+            let success = self.history.iter().rfind(|run| keeps_success && run.outcome == RunOutcome::Succeeded);
+            let ended = older.clone().position(|run| run.outcome != RunOutcome::Running && Some(run) != success);
             self.history.remove(skipped.or(ended).unwrap_or(0));
         }
     }
+}
+
+/// The scheduled jobs whose runs have only failed since they got their present definition.
+pub(crate) fn only_failed(state: &State, stack: &Stack) -> BTreeSet<ServiceName> {
+    let has_only_failed = |name: &ServiceName, runs: &Runs| {
+        let is_alike = |at: &u64| stack.spec_at(*at).is_some_and(|spec| has_same_definition(spec, &stack.spec, name));
+        let since = stack.versions.iter().rev().map(|version| version.revision).take_while(is_alike).last();
+        let has_had_chance = |run: &&JobRun| !matches!(run.reason.as_deref(), Some(NO_REPLICAS | STOPPED));
+        let own = runs.history.iter().filter(|run| Some(run.id) > since).filter(has_had_chance);
+        let ended = own.filter(|run| !matches!(run.outcome, RunOutcome::Running | RunOutcome::Skipped));
+        ended.map(|run| run.outcome != RunOutcome::Succeeded).min() == Some(true)
+    };
+    let jobs = state.services_of(&stack.spec.name).filter_map(|(key, job)| Some((&key.service, job.runs.as_ref()?)));
+    jobs.filter(|(name, runs)| has_only_failed(name, runs)).map(|(name, _)| name.clone()).collect()
 }
 
 /// The schedule state after a change of the service. A new schedule starts now: its earlier due times were not missed.
@@ -112,7 +132,7 @@ pub(crate) fn plan(state: &State, key: &ServiceKey, service: &Service, now: Time
 /// The outcome of the active run, once its tasks have ended.
 fn result(state: &State, key: &ServiceKey, service: &Service) -> Option<(RunOutcome, Option<String>)> {
     if service.stopped {
-        return Some((RunOutcome::Failed, Some("the job was stopped".to_owned())));
+        return Some((RunOutcome::Failed, Some(STOPPED.to_owned())));
     }
     let is_away = |slot: &Slot| matches!(slot, Slot::Node(node) if state.nodes.get(node).is_none_or(|node| node.readiness == Readiness::Down));
     let mut slots = desired_slots(state, key, service);
@@ -144,14 +164,14 @@ fn new_run(state: &State, due: Option<Timestamp>, skip: Option<String>) -> JobRu
 
 /// Applies [`Change::FireSchedule`].
 pub(crate) fn fire(state: &mut State, key: &ServiceKey, due: Timestamp, skip: Option<String>) -> bool {
-    let run = new_run(state, Some(due), skip);
+    let (run, keeps_success) = (new_run(state, Some(due), skip), state.controllers_support(PROTOCOL_0_4));
     let service = state.services.get_mut(key).filter(|service| !service.removing && !service.stopped);
     let Some(runs) = service.and_then(|service| service.runs.as_mut()) else { return false };
     if due <= runs.last_due || (run.outcome == RunOutcome::Running && runs.active().is_some()) {
         return false;
     }
     runs.last_due = due;
-    runs.push(run);
+    runs.push(run, keeps_success);
     true
 }
 
@@ -166,7 +186,7 @@ pub(crate) fn end(state: &mut State, key: &ServiceKey, id: u64, outcome: RunOutc
 
 /// Starts a run outside the schedule.
 pub(crate) fn start(state: &mut State, key: &ServiceKey) -> Result<(), Rejected> {
-    let run = new_run(state, None, None);
+    let (run, keeps_success) = (new_run(state, None, None), state.controllers_support(PROTOCOL_0_4));
     let reject = |reason: String| Err(Rejected::NotPossible { action: format!("run `{key}`"), reason });
     let service = state.services.get_mut(key).filter(|service| !service.removing);
     let service = service.ok_or_else(|| Rejected::UnknownService { service: key.clone() })?;
@@ -177,6 +197,6 @@ pub(crate) fn start(state: &mut State, key: &ServiceKey) -> Result<(), Rejected>
     if let Some(active) = runs.active() {
         return reject(format!("run {} is still active", active.id));
     }
-    runs.push(run);
+    runs.push(run, keeps_success);
     Ok(())
 }

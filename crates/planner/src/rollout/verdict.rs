@@ -158,14 +158,16 @@ pub fn evaluate(state: &State, stack: &Stack, now: Timestamp) -> Option<Evaluati
 
 /// What has become known about the services of the latest release after its verdict.
 #[derive(Default)]
-pub(crate) struct LateEvidence {
+pub struct LateEvidence {
     /// They were left unproven, and work by now. A release fails with its first service, and does not wait for the others.
     pub(crate) recovered: BTreeSet<ServiceName>,
     /// They have succeeded and never worked: a route was dead from the start, or they had no replicas then.
-    pub(crate) disproved: BTreeSet<ServiceName>,
+    pub disproved: BTreeSet<ServiceName>,
+    pub(crate) failed_jobs: BTreeSet<ServiceName>,
 }
 
-pub(crate) fn late_evidence(state: &State, stack: &Stack) -> LateEvidence {
+#[must_use]
+pub fn late_evidence(state: &State, stack: &Stack) -> LateEvidence {
     let Some((version, release)) = stack.latest_release() else { return LateEvidence::default() };
     let is_steady = |task: &Task| {
         let time = if task.status.restarts == 0 { release.min_ready } else { release.min_ready.max(MIN_STEADY_RUN) };
@@ -197,6 +199,7 @@ pub(crate) fn late_evidence(state: &State, stack: &Stack) -> LateEvidence {
     LateEvidence {
         recovered: unproven.filter(works).map(|(key, _)| key.service.clone()).collect(),
         disproved: judged.filter(has_never_worked).map(|(key, _)| key.service.clone()).collect(),
+        failed_jobs: super::runs::only_failed(state, stack),
     }
 }
 

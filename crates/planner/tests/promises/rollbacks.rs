@@ -1,6 +1,8 @@
 //! A rollback goes to the last good release, whatever was scaled or repeated, and a release is judged by its own time.
 
+use stack_impact::rollback::{warnings, with_late_evidence};
 use stack_model::ingress::IngressRoute;
+use stack_model::job::JobSchedule;
 use stack_model::lifecycle::{Dependency, DependencyCondition};
 use stack_model::release::ReleaseOutcome::{Failed, InProgress, Succeeded};
 use stack_model::release::{ReleaseKind, RolloutAction};
@@ -10,7 +12,7 @@ use stack_model::{Exit, Milliseconds, Phase, Readiness, StackSpec, TaskId};
 use stack_planner::Command;
 use stack_planner::alerts::AlertChange;
 use stack_planner::release::ReleaseOptions;
-use stack_planner::release::rollback::{Scope, with_late_evidence};
+use stack_planner::release::rollback::Scope;
 use stack_testkit::cluster::{Cluster, rollback_of};
 use stack_testkit::specs::{key, service, stack};
 
@@ -36,7 +38,8 @@ fn roll_back(cluster: &mut Cluster, scope: Scope<'_>) -> bool {
     };
     let options =
         ReleaseOptions { kind: ReleaseKind::Rollback, target: Some(target), retry: true, ..Default::default() };
-    release(cluster, spec, (scope != Scope::Stack).then_some("web"), options).unwrap().changed
+    let only = if let Scope::Service(name) = scope { Some(name.as_str()) } else { None };
+    release(cluster, spec, only, options).unwrap().changed
 }
 
 fn running(cluster: &mut Cluster) -> Vec<String> {
@@ -802,5 +805,85 @@ fn an_aborted_rollback_can_be_started_again() {
             assert_eq!(roll_back(&mut cluster, scope), is_first, "{scope:?}");
             assert_eq!(running(&mut cluster), ["web:2"]);
         }
+    }
+}
+
+#[test]
+fn a_scaling_that_an_undo_does_not_keep_is_named() {
+    let moved = |name| stack("app", [(name, service("web:bad").at_most_per_node(5))]);
+    let cases = [
+        (version("web:bad"), "app/web", 3, None),
+        (moved("web"), "app/web", 3, Some("app/web was scaled to 3, and returns to 1")),
+        (moved("site"), "app/site", 3, Some("app/site was scaled to 3, and is removed")),
+    ];
+    for (bad, name, count, expected) in cases {
+        let mut cluster = at_version_3();
+        release(&mut cluster, bad, None, ReleaseOptions { atomic: true, ..Default::default() }).unwrap();
+        cluster.scale(name, count);
+        let (_, restored) = rollback_of(app(&cluster), Scope::Latest).unwrap();
+        assert_eq!(warnings(app(&cluster), &restored), Vec::from_iter(expected));
+        end_newest(&mut cluster, name, Phase::Failed);
+        cluster.settle_over_time();
+        let mut reasons = app(&cluster).versions.iter().filter_map(|version| version.release.as_ref()?.reason.as_ref());
+        let reason = reasons.next_back().unwrap();
+        assert_eq!(reason.split("; ").find(|part| part.contains("was scaled")), expected, "{reason}");
+    }
+}
+
+/// Deploys a version of `web` and of a job, and lets the runs of the job end like this.
+fn deploy_and_run(cluster: &mut Cluster, (web, job): (u32, u32), ends: &[Phase]) {
+    let schedule = JobSchedule { cron: "0 0 1 1 *".to_owned(), ..JobSchedule::default() };
+    let job = service(&format!("report:{job}")).job(1, 0).with(|spec| spec.schedule = Some(schedule));
+    cluster.deploy(stack("app", [("web", service(&format!("web:{web}"))), ("report", job)]));
+    settle_release(cluster);
+    for &end in ends {
+        cluster.must(Command::RunJob { service: key("app/report") });
+        end_newest(cluster, "app/report", end);
+    }
+}
+
+fn settle_release(cluster: &mut Cluster) {
+    for _ in 0..5 {
+        cluster.settle();
+        cluster.pass(10_000);
+    }
+}
+
+#[test]
+fn a_rollback_skips_a_scheduled_job_whose_runs_have_only_failed() {
+    let report = key("app/report").service;
+    let once_good: Vec<Phase> = [Phase::Complete].into_iter().chain([Phase::Failed; 30]).collect();
+    let cases = [(&[Phase::Failed][..], "report:1"), (&[], "report:2"), (&once_good, "report:2")];
+    for (scope, web) in [(Scope::Stack, "web:3"), (Scope::Service(&report), "web:4")] {
+        for (ends, job) in cases {
+            let mut cluster = Cluster::of_nodes(1);
+            deploy_and_run(&mut cluster, (1, 1), &[Phase::Complete]);
+            deploy_and_run(&mut cluster, (2, 2), &[]);
+            deploy_and_run(&mut cluster, (3, 2), ends);
+            deploy_and_run(&mut cluster, (4, 3), &[Phase::Failed; 25]);
+            let before = app(&cluster).clone();
+            assert!(roll_back(&mut cluster, scope));
+            let warned = warnings(&before, &app(&cluster).spec).concat();
+            assert_eq!(warned.contains("app/report does not return to revision"), job == "report:1", "{warned}");
+            settle_release(&mut cluster);
+            assert!(!roll_back(&mut cluster, scope));
+            let images =
+                ["app/web", "app/report"].map(|name| cluster.service(name).spec.container.image.reference.clone());
+            assert_eq!(images, [web, job], "{scope:?} {ends:?}");
+        }
+    }
+}
+
+#[test]
+fn a_scheduled_job_without_a_better_version_returns_with_a_warning() {
+    for has_earlier_release in [false, true] {
+        let mut cluster = if has_earlier_release { at_version_3() } else { Cluster::of_nodes(1) };
+        deploy_and_run(&mut cluster, (4, 1), &[Phase::Failed]);
+        deploy_and_run(&mut cluster, (5, 2), &[]);
+        let before = app(&cluster).clone();
+        assert!(roll_back(&mut cluster, Scope::Stack));
+        assert_eq!(cluster.service("app/report").spec.container.image.reference, "report:1");
+        let expected = "app/report returns to a version whose runs have only failed";
+        assert_eq!(warnings(&before, &app(&cluster).spec), [expected]);
     }
 }

@@ -305,7 +305,7 @@ pub(super) fn check_transition(before: &State, after: &State) -> Result<(), Stri
             let earlier = earlier.and_then(|version| version.release.as_ref());
             // A service that has failed may recover after the verdict, and an untried one may fail.
             let has_only_late_evidence = |earlier: &Release| {
-                let mut updated = earlier.clone();
+                let mut updated = Release { failed_jobs: release.failed_jobs.clone(), ..earlier.clone() };
                 match earlier.outcome {
                     ReleaseOutcome::Succeeded => {
                         updated.unproven = &(&earlier.unproven | &earlier.services) & &release.unproven

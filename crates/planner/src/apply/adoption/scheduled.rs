@@ -47,7 +47,10 @@ pub(super) fn open_run(state: &mut State, assigned: &AssignedTask, status: &Task
     // A run of the backup that is continued keeps the results of its other slots.
     let id = open.map_or(backup, |index| runs.history.remove(index).id);
     runs.last_due = runs.last_due.max(time);
-    runs.push(JobRun { id, due: None, started_at: time, ended_at: None, outcome: RunOutcome::Running, reason: None });
+    runs.push(
+        JobRun { id, due: None, started_at: time, ended_at: None, outcome: RunOutcome::Running, reason: None },
+        true,
+    );
     // The tasks of a run are those with a later revision.
     for earlier in state.tasks_in(&assigned.service, assigned.slot).map(|task| task.id).collect::<Vec<_>>() {
         state.tasks.get_mut(&earlier).into_iter().for_each(|task| task.revision = task.revision.min(id));

@@ -138,7 +138,7 @@ impl Team {
         let scope = key.as_ref().map_or(Scope::Stack, |key| Scope::Service(&key.service));
         let (target, spec) = match rollback::choose(app(&before), scope) {
             Some(Choice::Restore(target)) => {
-                (target.revision, rollback::restored(app(&before), scope, &target).unwrap())
+                (target.revision, stack_impact::rollback::restored(app(&before), scope, &target).unwrap())
             }
             Some(Choice::Repeated(revision)) => (revision, StackSpec::clone(&app(&before).spec)),
             Some(Choice::Ambiguous(_)) => return Ok(()),
