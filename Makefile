@@ -106,7 +106,7 @@ differential: test-packages
 soak: test-packages
 	$(CARGO) build -p stack-soak $(if $(STACK_PROGRAMS),,-p stack -p stackd -p stack-shim -p stack-tunnel -p stack-proxy)
 	@mkdir -p "$(TARGET)/soak"
-	@$(SUDO) "$(TARGET)/debug/stack-soak" --programs "$(or $(STACK_PROGRAMS),$(TARGET)/debug)" --output "$(TARGET)/soak" \
+	@$(SUDO) env "PATH=$(CLIENTS_PATH)" "$(TARGET)/debug/stack-soak" --programs "$(or $(STACK_PROGRAMS),$(TARGET)/debug)" --output "$(TARGET)/soak" \
 		--seeds $(SEEDS) $(if $(MINUTES),--minutes $(MINUTES),--count $(COUNT)) $(OPTIONS)
 
 bench: $(BENCH_SUITES) bench-networks bench-access bench-scale

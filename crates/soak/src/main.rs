@@ -28,7 +28,7 @@ use crate::operator::{Options, Programs};
 use crate::runner::Runner;
 use crate::scenario::Scenario;
 
-/// Operates generated projects on clusters of `stack dev`. Needs root and jq. Exits with 1 if a rule was violated, and
+/// Operates generated projects on clusters of `stack dev`. Needs root, jq, curl, openssl, docker and pebble. Exits with 1 if a rule was violated, and
 /// with 2 if a case could not be carried out.
 #[derive(Parser)]
 struct Arguments {

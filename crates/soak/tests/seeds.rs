@@ -42,10 +42,12 @@ fn services_that_are_kept_apart_keep_their_copies() {
 
 #[test]
 fn incidents_end_with_the_last_good_release_and_the_right_alerts() {
+    stack_testenv::require(&["docker"]);
     soak(1, 8, &["--incidents"]);
 }
 
 #[test]
 fn traffic_reaches_its_service_through_every_host() {
+    stack_testenv::require(&["pebble"]);
     soak(1, 2, &["--traffic"]);
 }

@@ -16,6 +16,13 @@ pub enum Version {
     HangingMigration,
 }
 
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+pub enum Client {
+    Stack,
+    DockerStack,
+    DockerService,
+}
+
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum Incident {
     Release {
@@ -48,6 +55,14 @@ pub enum Incident {
     },
     /// Another team tries its token on the stacks.
     OtherTeam,
+    /// All controllers are lost, and the cluster is restored. The backup may be older than the last release.
+    Restore {
+        is_stale: bool,
+    },
+    /// These clients deploy another stack in turn, and `stack rollback` undoes the last release.
+    Clients(Vec<Client>),
+    /// Whether each version of a scheduled job works, after one that does. The last one is rolled back.
+    JobVersions(Vec<bool>),
     /// A case has either only these, or none.
     Traffic(super::traffic::Event),
 }
@@ -56,7 +71,7 @@ pub fn generate(seed: u64) -> Vec<Incident> {
     use Version::{Canary, Crashing, FailingMigration, Good, HangingMigration, Promoted};
     let mut random = Random(seed);
     // Swarm testing: a case has only some kinds, so they recur, and a fault of a frequent kind does not hide the others.
-    let kinds = [0..=3, 4..=7, 8..=9, 10..=12, 13..=14].into_iter().chain((15..=21).map(|rare| rare..=rare));
+    let kinds = [0..=3, 4..=7, 8..=9, 10..=12, 13..=14].into_iter().chain((15..=24).map(|rare| rare..=rare));
     let mut numbers: Vec<usize> = kinds.filter(|_| random.percent(60)).flatten().collect();
     numbers.push(0);
     let repetitions = 1 + random.below(2);
@@ -79,6 +94,12 @@ pub fn generate(seed: u64) -> Vec<Incident> {
         18 => Incident::ReplaceController { number: 1 + random.below(3), entries: random.below(500) },
         19 => Incident::StopAndStart,
         20 => Incident::Drain(1 + random.below(3)),
+        21 => Incident::Restore { is_stale: random.percent(50) },
+        22 => {
+            let clients = [Client::Stack, Client::DockerStack, Client::DockerService];
+            Incident::Clients((0..=random.below(3)).map(|_| random.pick(&clients)).collect())
+        }
+        23 => Incident::JobVersions((0..=random.below(4)).map(|_| random.percent(40)).collect()),
         _ => Incident::OtherTeam,
     };
     let chosen: Vec<Incident> = (0..12).map(incident).collect();

@@ -13,6 +13,14 @@ pub enum Failure {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+pub enum Certificate {
+    Internal,
+    /// A new one in a secret.
+    Own,
+    Acme,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub enum Event {
     /// A new version of the public services, with this many replicas.
     Release(usize),
@@ -30,6 +38,10 @@ pub enum Event {
     DeadPort,
     /// A login that admits nobody is renamed, takes a path from the site that it protects, and is rolled back.
     MoveLogin,
+    /// A site changes the source of its certificate twice, and is rolled back.
+    Certificates([Certificate; 2]),
+    /// A site gets a login after a backup. Then all controllers are lost, and the cluster is restored.
+    Restore,
     /// The private service gets new addresses this many times.
     Churn(usize),
     Drain(usize),
@@ -40,13 +52,17 @@ pub enum Event {
 
 pub fn generate(seed: u64) -> Vec<Incident> {
     let mut random = Random(seed);
-    let event = |_| match random.below(15) {
+    let event = |_| match random.below(18) {
         0..=2 => Event::Release(1 + random.below(3)),
         3..=4 => Event::Churn(1 + random.below(5)),
         5 => Event::Drain(1 + random.below(4)),
         6..=8 => {
             Event::Fail(1 + random.below(4), random.pick(&[Failure::PowerCut, Failure::DeadDaemon, Failure::Partition]))
         }
+        9..=10 => Event::Certificates(
+            [(); 2].map(|()| random.pick(&[Certificate::Internal, Certificate::Own, Certificate::Acme])),
+        ),
+        11 => Event::Restore,
         _ => random.pick(&[
             Event::WrongPort,
             Event::WrongProtocol,

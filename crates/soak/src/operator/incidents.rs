@@ -1,6 +1,7 @@
 //! Carries out incidents on three controllers and a worker. Each check is a line of the script, and a failed one ends the case,
 //! except for an outage.
 
+mod other_stacks;
 mod traffic;
 
 use std::io;
@@ -41,6 +42,8 @@ struct OnCall<'a> {
     names: Vec<&'static str>,
     /// No release or command since the last good one may have ended its tasks.
     is_intact: bool,
+    /// The count that was set since the latest release.
+    scaled: Option<usize>,
     /// Under traffic: the host that has failed, and how.
     failed: Option<(usize, crate::case::traffic::Failure)>,
 }
@@ -59,6 +62,7 @@ pub fn run(incidents: &[Incident], options: &Options) -> io::Result<Transcript> 
         is_atomic: false,
         names,
         is_intact: true,
+        scaled: None,
         failed: None,
     };
     match operator.carry_out(incidents) {
@@ -109,6 +113,9 @@ impl OnCall<'_> {
                 self.eventually("4-full-disk", &format!("has_problem '.key == \"disk:{WORKER}\"'"))
             }
             Incident::ReplaceController { number, entries } => self.replace_controller(number, entries),
+            Incident::Restore { is_stale } => self.restore(is_stale),
+            Incident::Clients(ref clients) => self.alternate_clients(clients),
+            Incident::JobVersions(ref work) => self.roll_back_job(work),
             Incident::Traffic(event) => self.under_traffic(event),
             Incident::OtherTeam => self.check("7-other-team", "other_team_is_confined"),
         }
@@ -128,7 +135,7 @@ impl OnCall<'_> {
             Version::HangingMigration => (SERVER, "sleep 99999", ""),
         };
         self.names.push(name);
-        self.is_atomic = atomic;
+        (self.is_atomic, self.scaled) = (atomic, None);
         self.assign("service", name);
         self.releases.begin();
         let flags = if atomic { "--atomic --detach" } else { "--detach" };
@@ -178,9 +185,10 @@ impl OnCall<'_> {
         let line = format!("stack scale $(server)={count} --detach");
         // A count that would leave only broken replicas may be rejected.
         if self.is_intact {
-            self.must(&line)?
+            self.must(&line)?;
+            self.scaled = Some(count);
         } else {
-            drop(self.execute(&line)?)
+            self.scaled = self.execute(&line)?.succeeded().then_some(count).or(self.scaled);
         }
         self.check_still_served()
     }
@@ -204,7 +212,7 @@ impl OnCall<'_> {
         if self.is_atomic && self.releases.is_unfinished() {
             // The stop fails the release, which rolls back.
             self.eventually("5-atomic", "is_decided")?;
-            self.is_intact = self.releases.revert(true);
+            (self.is_intact, self.scaled) = (self.releases.revert(true), None);
         }
         self.must("stack start $(server) --detach")?;
         self.check_still_served()
@@ -223,7 +231,10 @@ impl OnCall<'_> {
                 (false, false) => "5-repeated-rollback",
             };
             if has_effect {
-                self.check(signature, &line)?;
+                self.check(signature, &format!("recording {line}"))?;
+                if let Some(count) = self.scaled.take() {
+                    self.check("5-dropped-scaling", &format!("keeps_or_names {count}"))?;
+                }
             } else {
                 self.execute(&line)?;
             }
@@ -266,6 +277,34 @@ impl OnCall<'_> {
         self.eventually("8-join", &format!("join {host} worker"))?;
         self.eventually("8-join", &format!("stack node promote {host}"))?;
         self.eventually("8-no-vote", "has_voters 3")
+    }
+
+    /// The worker survives with replicas of the last release.
+    fn restore(&mut self, is_stale: bool) -> Result<(), End> {
+        self.free_disk()?;
+        self.causes.extend(["host:", "quorum:", "service:"]);
+        self.eventually("4-full-disk", &format!("lacks_problem '.key == \"disk:{WORKER}\"'"))?;
+        self.release(Version::Good, false, false)?;
+        self.must("back_up")?;
+        if is_stale {
+            self.release(Version::Good, false, false)?;
+        }
+        let last = self.releases.expected();
+        self.must(&format!("stack scale $(server)=8 && hosts_of shop | grep -q {WORKER}"))?;
+        self.must("lose_controllers")?;
+        self.assign("via", "node1");
+        self.check("12-restore", "restore_controllers")?;
+        self.eventually("12-restore", &format!("serves {last}"))?;
+        if is_stale {
+            // It could only go back two releases.
+            self.execute("stack rollback shop")?;
+            self.check("12-rollback", &format!("serves {last}"))?;
+        }
+        self.release(Version::Good, false, false)?;
+        if is_stale {
+            self.releases.forget_earlier();
+        }
+        Ok(())
     }
 
     fn free_disk(&mut self) -> Result<(), End> {

@@ -55,11 +55,23 @@ answers() {
     within 30 port_answers "$1" || ! echo "the published port does not lead to version $1"
 }
 serves() { versions | grep -qw "$1" && port_answers "$1"; }
+# recording COMMAND...: keeps its messages for `keeps_or_names`.
+recording() {
+    local status=0
+    "$@" 2>"$WORK/messages" || status=$?
+    cat "$WORK/messages" >&2 && return $status
+}
+# keeps_or_names COUNT: a scaling to the count of the release is none.
+keeps_or_names() {
+    grep -q "replicas: $1," shop.yml || grep -q "was scaled to $1" "$WORK/messages" ||
+        stack inspect shop | jq -e ".spec.services | (.app // .web).mode | [.. | numbers] == [$1]" >/dev/null
+}
 hosts_of() { stack ps "$1" --format json | jq -r '.[] | select(.desired == "running" and .ready).node'; }
 has_left() { ! hosts_of shop | grep -x "$1"; }
 has_pager() { hosts_of pager | grep -qx "$1"; }
 
 problems() { stack status --format json | jq "[.problems[] | .problem // . | select($1)]"; }
+lacks_problem() { problems "$1" | jq -e 'length == 0' >/dev/null; }
 has_problem() { problems "$1" | jq -e 'length > 0' >/dev/null; }
 notifications() { jq -s "[.[].notifications[] | .alert.problem + {status, id}] | unique_by(.id) | map(select($1))" "$WORK/pager/got"; }
 # break_replicas COUNT: only later notifications count for `was_told`.
@@ -73,6 +85,45 @@ only_alerts_for() { notifications ".key | test(\"^($1)\") | not" | jq -ec '., le
 
 grow_log() { for _ in $(seq "$1"); do stack node label node4 "entry=$RANDOM" 2>/dev/null || return; done; }
 has_voters() { stack cluster info --format json | jq -e "[.controllers[] | select(.voter)] | length == $1" >/dev/null; }
+
+back_up() { rm -f "$WORK/cluster.age" && stack cluster backup "$WORK/cluster.age" --images --recipients-file "$WORK/public-key"; }
+lose_controllers() {
+    local host
+    for host in node{1,2,3}; do dev kill $host || return; done
+    for host in node{1,2,3}; do find "$hosts/$host/state" -mindepth 1 -delete && dev restart $host || return; done
+}
+# The worker finds the restored controller at its previous address. The other two are new hosts.
+restore_controllers() {
+    local host
+    stack cluster restore "$WORK/cluster.age" --identity-file "$WORK/secret-key" || return
+    for host in node{2,3}; do stack node rm $host --force && within 60 join $host controller || return; done
+    within 120 has_voters 3 && within 120 is node4 ready && within 120 have_reported
+}
+
+docker() { timeout "${limit:-40}" docker -H "unix://$hosts/$via/run/docker.sock" "$@"; }
+# release_with CLIENT VERSION
+release_with() {
+    echo key >mixed.key && cat >mixed.yml <<END
+services:
+  web: {image: "box:1", stop_grace_period: 0s, command: [sleep, "99999"], environment: {VERSION: "$2"}, secrets: [key],
+    deploy: {update_config: {monitor: 1s}, rollback_config: {monitor: 1s}}}
+secrets: {key: {file: mixed.key}}
+END
+    case $1 in
+    stack) stack deploy -n mixed mixed.yml --stable 0s ;;
+    docker-stack) docker stack deploy -c mixed.yml --resolve-image never --detach mixed ;;
+    docker-service) docker service update --env-add "VERSION=$2" --no-resolve-image --detach mixed_web ;;
+    esac && stack rollout status mixed --wait
+}
+mixed_answers() { [ "$(stack exec mixed/web sh -c 'echo $VERSION $(cat /run/secrets/key)')" = "$1 key" ]; }
+remove_mixed() { stack rm mixed && docker stack rm mixed; }
+
+# release_job VERSION EXIT_CODE
+release_job() {
+    echo "services: {report: {$box, command: [sh, -c, 'echo version $1; exit $2'], x-stack-schedule: '0 0 29 2 *'}}" >cron.yml
+    stack deploy -n cron cron.yml --stable 0s
+}
+job_answers() { stack job run cron/report && stack job logs cron/report | grep -q "version $1\$"; }
 
 as_other_team() { STACK_TOKEN=$(cat "$WORK/other.token") STACK_CONFIG_DIR=$WORK/none timeout 40 stack "$@"; }
 other_team_is_confined() {

@@ -2,7 +2,7 @@
 # name. Their network is small, so that addresses are reused soon. `client` asks for all of them on every host, and logs
 # `HOST WAY SERVICE EXCUSED_BEFORE EXCUSED_AFTER RESPONSE`.
 prepare_traffic() {
-    mkdir -p "$WORK/traffic" && excuse all && dev ls --format json | jq -r '.[] | .name + " " + .address' >"$WORK/traffic/hosts" || return
+    mkdir -p "$WORK/traffic" && : >"$WORK/traffic/roots" && excuse all && dev ls --format json | jq -r '.[] | .name + " " + .address' >"$WORK/traffic/hosts" || return
     cat >"$WORK/traffic/client" <<'END'
 while read -r name address && [ "$name" != "$HOST" ]; do :; done </traffic/hosts
 ask() {
@@ -57,6 +57,48 @@ services:
 END
     stack deploy -n gate gate.yml --stable 0s
 }
+# release_vault [protected]: the login admits nobody.
+release_vault() {
+    cat >vault.yml <<END
+services:
+  site: {$box, command: [sh, -c, 'echo private >/index.html; exec busybox httpd -f -h /'],
+    x-stack-ingress: [{host: vault.test, port: 80, tls: none${1:+, forward_auth: {service: login, path: /none\}}}]}
+  login: {$box, command: [busybox, httpd, -f, -h, /bin], x-stack-ingress: [{host: vault.test, path: /login, port: 80, tls: none}]}
+END
+    stack deploy -n vault vault.yml --stable 0s
+}
+# release_secure internal|own|acme: the clients of `watching` trust every issuer so far.
+release_secure() {
+    local tls=$1
+    if [ "$1" = own ] || [ ! -e secure.pem ]; then
+        openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 30 -subj "/CN=$RANDOM" \
+            -addext subjectAltName=DNS:secure.test -keyout secure.pem -out secure.crt 2>/dev/null &&
+            tee -a "$WORK/traffic/roots" <secure.crt >>secure.pem || return
+    fi
+    [ "$1" != own ] || tls='{certificate: pem}'
+    cat >secure.yml <<END
+services:
+  web: {$box, command: [sh, -c, 'echo one >/index.html; exec busybox httpd -f -h /'], environment: {VERSION: '$RANDOM'},
+    deploy: {update_config: {order: start-first, monitor: 1s}, rollback_config: {order: start-first, monitor: 1s}},
+    x-stack-ingress: [{host: secure.test, port: 80, tls: $tls}]}
+secrets: {pem: {file: secure.pem}}
+END
+    stack deploy -n secure secure.yml --stable 0s && stack ingress ca >>"$WORK/traffic/roots"
+}
+# with_ca COMMAND...: a new Pebble at the hosts' gateway, which has lost the account of the previous one.
+with_ca() {
+    local gateway ca status=0
+    gateway=$(sed -n 's/^node1 \(.*\.\).*/\11/p' "$WORK/traffic/hosts")
+    [ -e ca.crt ] || openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=ca -addext "subjectAltName=IP:$gateway" \
+        -addext basicConstraints=CA:FALSE -keyout ca.key -out ca.crt 2>/dev/null || return
+    jq -n --arg at "$gateway" \
+        '{pebble: {listenAddress: "\($at):14000", managementListenAddress: "\($at):15000", certificate: "ca.crt", privateKey: "ca.key"}}' >ca.json
+    PEBBLE_VA_ALWAYS_VALID=1 PEBBLE_VA_NOSLEEP=1 pebble -config ca.json >ca.log 2>&1 &
+    ca=$!
+    within 30 curl -sf --noproxy '*' --cacert ca.crt "https://$gateway:15000/roots/0" >>"$WORK/traffic/roots" &&
+        stack ingress acme --directory "https://$gateway:14000/dir" --root ca.crt --email ops@secure.test --accept-terms && "$@" || status=$?
+    kill $ca && return $status
+}
 # guarding NAME COMMAND...: logs the responses of a public name meanwhile. Only wrong ones count.
 guarding() {
     local host address
@@ -86,11 +128,13 @@ move_site() {
 }
 # watching NAME PORT COMMAND...: meanwhile, each host without an excuse must respond like `one`.
 watching() {
-    local host address
+    local host address scheme=http
+    [ "$2" != 443 ] || scheme=https
     "${@:3}" &
     while kill -0 $! 2>/dev/null && sleep 0.2; do
         grep -v "^$(cat "$WORK/traffic/excused") " "$WORK/traffic/hosts" | while read -r host address; do
-            echo "$host $1:$2 one none none $(curl -sSf --noproxy '*' -m 10 -H "Host: $1" "http://$address:$2/" 2>&1)"
+            echo "$host $1:$2 one none none $(curl -sSf --noproxy '*' -m 10 --cacert "$WORK/traffic/roots" \
+                --resolve "$1:$2:$address" "$scheme://$1:$2/" 2>&1)"
         done >>"$WORK/traffic/log"
     done
     wait $!

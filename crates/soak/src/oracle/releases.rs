@@ -25,6 +25,11 @@ impl Releases {
         self.latest = Latest::Succeeded;
     }
 
+    /// After a restore, the history lacks the release before the latest one.
+    pub fn forget_earlier(&mut self) {
+        self.good = vec![self.expected()];
+    }
+
     pub fn is_unfinished(&self) -> bool {
         self.latest == Latest::Unfinished
     }

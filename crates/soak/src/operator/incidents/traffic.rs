@@ -1,7 +1,7 @@
 //! Events under traffic. A failure explains failed requests through all hosts until it is healed, and then only through its own.
 
 use super::{End, OnCall};
-use crate::case::traffic::{Event, Failure};
+use crate::case::traffic::{Certificate, Event, Failure};
 
 impl OnCall<'_> {
     pub(super) fn under_traffic(&mut self, event: Event) -> Result<(), End> {
@@ -33,6 +33,19 @@ impl OnCall<'_> {
                 self.check("4-release", "guarding gate.test release_login sso")?;
                 self.check("4-release", "guarding gate.test stack rollback gate")?;
             }
+            Event::Certificates(sources) => {
+                self.check("4-release", "release_secure internal && sleep 1")?;
+                for source in sources {
+                    let release = match source {
+                        Certificate::Internal => "release_secure internal",
+                        Certificate::Own => "release_secure own",
+                        Certificate::Acme => "with_ca release_secure acme",
+                    };
+                    self.check("4-release", &format!("watching secure.test 443 {release}"))?;
+                }
+                self.check("4-release", "watching secure.test 443 stack rollback secure")?;
+            }
+            Event::Restore => self.restore_protected_site()?,
             Event::Churn(times) => {
                 (0..times).try_for_each(|_| self.check("4-release", "stack restart shop/private"))?
             }
@@ -53,6 +66,18 @@ impl OnCall<'_> {
         self.check("9-wrong-service", "no_wrong_responses")?;
         self.check("10-failed-request", "no_unexplained_failures")?;
         self.eventually("11-health", "health_is_true")
+    }
+
+    fn restore_protected_site(&mut self) -> Result<(), End> {
+        self.recover()?;
+        self.assign("via", "node1");
+        self.check("4-release", "release_vault && back_up && release_vault protected && sleep 1")?;
+        self.must("excuse all && guarding vault.test lose_controllers")?;
+        self.check("12-restore", "guarding vault.test restore_controllers")?;
+        self.check("4-release", "guarding vault.test release_vault protected")?;
+        self.check("4-release", "stack rm vault")?;
+        self.eventually("4-healing", "has_healed none")?;
+        self.must("sleep 3 && excuse none")
     }
 
     fn fail(&mut self, number: usize, failure: Failure) -> Result<(), End> {
