@@ -1,5 +1,7 @@
 //! Pure. The routes that hosts get.
 
+mod versions;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use stack_model::ingress::{
@@ -52,8 +54,10 @@ pub fn document(state: &State) -> IngressDocument {
     };
     for (key, routed, route) in ingress.routes() {
         let predecessor = routed.predecessor(route).filter(|old| old.service.stack == key.stack);
-        let served = predecessor
-            .map_or_else(|| with_redirects_in_force(&routed.earlier, route.clone()), |old| old.serves(route));
+        let served = predecessor.map_or_else(
+            || with_redirects_in_force(&routed.earlier, route.clone()),
+            |old| versions::for_predecessor(old, route),
+        );
         if !document.certificates.contains_key(&route.host) {
             document.certificates.extend(certificate(state, routed, &served).map(|pem| (route.host.clone(), pem)));
         }
@@ -85,7 +89,8 @@ pub fn document(state: &State) -> IngressDocument {
         });
     }
     keep_removed_paths(state, &mut document);
-    enforce_former_rules(state, &mut document, authenticator);
+    enforce_former_rules(state, &mut document, &mut authenticator);
+    document.routes.iter_mut().for_each(|served| versions::separate(state, served, &mut authenticator));
     diverted.into_iter().for_each(|position| _ = add_direct_login(state, &mut document, position));
     withhold(&mut document, awaited_names(ingress).into_keys().map(str::to_owned).collect());
     if ingress.services.values().any(RoutedService::is_in_transition)

@@ -382,7 +382,8 @@ impl Subject<'_> {
         let summary =
             format!("is closed at {}: the restored backup lacks later routes or access rules", closed.join(", "));
         let hint = format!("deploy the current stack file of `{}`", self.key.stack);
-        Some(self.finding(AlertKind::MissingReplicas, &summary, hint).critical_if(true))
+        let others = "any other routes of its stack are those of the backup too, and may lack later access rules";
+        Some(self.finding(AlertKind::MissingReplicas, &summary, hint).details([others.to_owned()]).critical_if(true))
     }
 
     fn missing_authenticator(&self) -> Option<Finding> {

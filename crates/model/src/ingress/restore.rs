@@ -49,7 +49,10 @@ impl RestoredRoutes {
 
 impl ServedRoute {
     fn target(&self) -> impl PartialEq {
-        (&self.service, self.route.port, self.route.options.protocol)
+        let (route, options) = (&self.route, &self.route.options);
+        // Tasks trust these headers, and a rewrite or a redirect can hide a path.
+        let request = (route.strip_path, &options.rewrites, &options.redirects, &options.request_headers);
+        (&self.service, route.port, options.protocol, request)
     }
 
     /// Whether it lacks the encryption of `other`, or a certificate that clients or the proxy could verify.
@@ -65,6 +68,7 @@ impl ServedRoute {
         let their_logins = logins(other);
         own.lost_rule(theirs).is_some()
             || own.allows_more_than(theirs)
+            || (own.options.cors.is_some() && own.options.cors != theirs.options.cors)
             || (theirs.basic_auth.is_some()
                 && logins(self).iter().any(|(user, hash)| their_logins.get(user) != Some(hash)))
             || (theirs.options.forward_auth.is_some() && own.options.forward_auth != theirs.options.forward_auth)

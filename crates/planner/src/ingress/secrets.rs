@@ -18,6 +18,7 @@ pub fn last_external_name<'a>(state: &'a State, stack: &StackName, key: &'a str)
 }
 
 /// The present content of such a secret.
-pub(super) fn newest(state: &State, stack: &StackName, key: &str) -> Option<ContentId> {
+#[must_use]
+pub fn newest(state: &State, stack: &StackName, key: &str) -> Option<ContentId> {
     Some(state.secrets.get(last_external_name(state, stack, key)?)?.content.clone())
 }

@@ -4,7 +4,9 @@ use std::collections::BTreeSet;
 
 use stack_impact::ingress::document;
 use stack_model::StackSpec;
-use stack_model::ingress::{ForwardAuth, IngressRoute, RestoredRoutes, RouteProtocol, Tls, serving_route};
+use stack_model::ingress::{
+    Cors, ForwardAuth, IngressRoute, Replacement, RestoredRoutes, RouteProtocol, Tls, serving_route,
+};
 use stack_model::release::RolloutAction;
 use stack_model::spec::RestartCondition;
 use stack_planner::apply::recovery::recover_without_controllers;
@@ -344,4 +346,73 @@ fn a_site_is_not_redirected_to_a_name_that_its_old_tasks_must_not_serve() {
     cluster.deploy(renamed(3));
     cluster.settle_over_time();
     assert_eq!(document(&cluster.state).routes, document(&deployed(1, renamed(3)).state).routes);
+}
+
+fn site(version: u8, edit: impl Fn(&mut IngressRoute)) -> StackSpec {
+    let mut spec = spec(&[("a", version, "x.test", Kind::Https)]);
+    spec.services.values_mut().flat_map(|service| &mut service.ingress).for_each(edit);
+    spec
+}
+
+fn set_role(route: &mut IngressRoute, role: &str) {
+    route.options.request_headers.insert("x-role".to_owned(), role.to_owned());
+}
+
+#[test]
+fn a_wider_rule_never_leads_to_the_port_path_or_headers_of_the_old_version() {
+    let changes: [fn(&mut IngressRoute); 3] = [
+        |route| route.port = Some(8080),
+        |route| set_role(route, "guest"),
+        |route| route.options.rewrites.push(rewrite()),
+    ];
+    let (narrow, wide) = (vec!["192.0.2.0/24".parse().unwrap()], vec!["192.0.0.0/8".parse().unwrap()]);
+    for change in changes {
+        let old = site(1, |route| {
+            route.allow.clone_from(&narrow);
+            set_role(route, "admin");
+        });
+        let mut cluster = deployed(1, old);
+        let (before, task) = (document(&cluster.state).routes[0].route.clone(), cluster.active("app/a")[0].id);
+        cluster.deploy(site(2, |route| {
+            route.allow.clone_from(&wide);
+            set_role(route, "admin");
+            change(route);
+        }));
+        let mut failed = cluster.clone();
+        settle_with_broken(&mut failed, "a");
+        for served in [&cluster, &failed].map(|one| document(&one.state).routes.remove(0)) {
+            assert_eq!((&served.route, served.excluded.len()), (&before, 0));
+        }
+        cluster.decide();
+        cluster.follow_assignments();
+        let served = document(&cluster.state).routes.remove(0);
+        assert!(served.route.allow == wide && served.excluded.contains(&task), "{served:?}");
+    }
+}
+
+fn rewrite() -> Replacement {
+    Replacement { pattern: "^/".to_owned(), to: "/public/".to_owned(), matches_url: false, permanent: false }
+}
+
+#[test]
+fn a_restore_closes_a_route_that_lacks_later_headers_rewrites_or_origins() {
+    type Edit = fn(&mut IngressRoute);
+    let changes: [(Edit, usize); 5] = [
+        (|route| set_role(route, ""), 1),
+        (|route| route.options.rewrites.push(rewrite()), 1),
+        (|route| route.options.redirects.push(rewrite()), 1),
+        (|route| route.options.cors = None, 1),
+        (|route| route.options.compress = true, 0),
+    ];
+    let with_origin = |route: &mut IngressRoute| {
+        route.options.cors = Some(Cors { origins: vec!["https://old.test".to_owned()], ..Cors::default() });
+    };
+    for (change, closed) in changes {
+        let mut cluster = deployed(1, site(1, with_origin));
+        let mut backup = document(&cluster.state);
+        cluster.deploy(site(1, |route| [with_origin, change].iter().for_each(|edit| edit(route))));
+        backup.restored = Some(RestoredRoutes { since: u64::MAX, ..RestoredRoutes::default() });
+        backup.keep_protection(&document(&cluster.state));
+        assert_eq!(backup.restored.unwrap().closed.len(), closed);
+    }
 }

@@ -162,7 +162,8 @@ loses_other_site() {
     for name in {one,private}.roles.test {open.,}gate.test any.moved.test $(cat "$WORK/traffic/moved" 2>/dev/null); do
         [[ $(status_of "$1" "$name" /) != @(000|50[234]) ]] || return 0
     done
-    false
+    [ -e secure.yml ] && ! curl -sfk --noproxy '*' -m 4 --resolve "secure.test:443:$(sed -n "s/^$1 //p" "$WORK/traffic/hosts")" \
+        https://secure.test/ >/dev/null
 }
 # A healthy host serves both sites, and an unhealthy one fails for some site.
 health_is_true() {
