@@ -10,9 +10,10 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::Registry;
 use stack_impact::backup_schedules;
+use stack_impact::backups;
 use stack_model::{Readiness, Timestamp};
 use stack_planner::State;
-use stack_planner::volumes::{backups, standby};
+use stack_planner::volumes::standby;
 
 use crate::store::Store;
 

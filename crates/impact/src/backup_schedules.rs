@@ -1,8 +1,8 @@
 //! Pure. Backup schedules that have no effect.
 
+use crate::backups::{Scheduled, scheduled, schedules_of};
 use stack_model::StackName;
 use stack_model::spec::{MountSource, ServiceSpec};
-use stack_planner::volumes::backups::{Scheduled, scheduled, schedules_of};
 use stack_planner::{Stack, State};
 
 /// A schedule that does not run, because an older stack has a different one for the volume.

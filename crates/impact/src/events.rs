@@ -55,8 +55,7 @@ pub fn between(before: &State, after: &State) -> Vec<Event> {
         if let DiffItem::Update { old: (_, old), new: (volume, new) } = item
             && let Some(last) = new.backup.as_ref().filter(|_| old.backup != new.backup)
         {
-            let stack =
-                stack_planner::volumes::backups::schedule_of(after, volume).map(|(stack, _)| stack.spec.name.clone());
+            let stack = crate::backups::schedule_of(after, volume).map(|(stack, _)| stack.spec.name.clone());
             kinds.push(EventKind::Backup { volume: volume.clone(), stack, problem: last.problem.clone() });
         }
     }

@@ -2,6 +2,7 @@
 
 pub mod backends;
 pub mod backup_schedules;
+pub mod backups;
 pub mod changes;
 pub mod copy_conflicts;
 pub mod data_warnings;

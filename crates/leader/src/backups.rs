@@ -7,9 +7,9 @@ use stack_model::schedule::Schedule;
 use stack_model::{Milliseconds, Timestamp};
 
 use crate::Now;
+use stack_impact::backups::{Scheduled, scheduled};
 use stack_planner::command::Command;
 use stack_planner::state::State;
-use stack_planner::volumes::backups::{Scheduled, scheduled};
 use stack_planner::volumes::copies::current_nodes;
 use stack_planner::volumes::moves::{LastBackup, VolumeChange};
 

@@ -72,8 +72,8 @@ pub(crate) fn plan_stacks(
                         .then(|| rollback::of_failed(state, stack, verdict.failed_service.as_ref()))
                         .flatten();
                     let restored = target.as_ref().and_then(|target| target.spec(stack));
-                    for dropped in restored.iter().flat_map(|spec| rollback::dropped_scalings(stack, spec)) {
-                        verdict.reason = verdict.reason.map(|reason| format!("{reason}; {dropped}"));
+                    for warning in restored.iter().flat_map(|spec| rollback::warnings::of(stack, spec)) {
+                        verdict.reason = verdict.reason.map(|reason| format!("{reason}; {warning}"));
                     }
                     verdicts.push(Change::DecideRelease {
                         stack: name.clone(),

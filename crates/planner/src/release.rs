@@ -3,6 +3,7 @@
 //! A stack has at most one release in progress. The leader ends it with a [`Verdict`], or the next release supersedes it and takes
 //! over its services. An outcome never changes afterwards.
 
+pub mod failed_jobs;
 pub mod history;
 pub mod overlay;
 pub(crate) mod replay;
@@ -130,11 +131,12 @@ impl Stack {
     }
 }
 
-/// Creates the record of a new release, and supersedes the one in progress. `before` is `None` for a new stack. `evidence`
-/// is `None` for that too, and while a controller runs 0.3.
+/// Creates the record of a new release, and supersedes the one in progress. `before` is `None` for a new stack. `evidence`,
+/// with the failed jobs, is `None` for that too, and while a controller runs 0.3.
 pub(crate) fn begin(
     mut before: Option<&mut Stack>,
-    (mut services, evidence): (BTreeSet<ServiceName>, Option<LateEvidence>),
+    mut services: BTreeSet<ServiceName>,
+    evidence: Option<(LateEvidence, BTreeSet<ServiceName>)>,
     (options, follows_restore): (ReleaseOptions, bool),
     (revision, now): (u64, Timestamp),
 ) -> NewVersion {
@@ -160,8 +162,8 @@ pub(crate) fn begin(
         last.end(Verdict { outcome: ReleaseOutcome::Superseded, reason, failed_service: None, unproven }, now);
         last.successor = Some(revision);
     }
-    let mut unproven = BTreeSet::new();
-    let LateEvidence { recovered, disproved, failed_jobs } = &evidence.unwrap_or_default();
+    let (mut unproven, (LateEvidence { recovered, disproved }, failed_jobs)) =
+        (BTreeSet::new(), &evidence.unwrap_or_default());
     if let Some(last) = before.as_mut().and_then(|stack| stack.latest_release_mut()) {
         last.failed_jobs.clone_from(failed_jobs);
         // A failed release stays unfit as the target of `stack rollback`.

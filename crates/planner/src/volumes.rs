@@ -17,7 +17,6 @@
 
 pub(crate) mod anonymous;
 pub mod apart;
-pub mod backups;
 pub mod carrying;
 pub mod claims;
 pub mod copies;

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use stack_impact::backups;
 use stack_model::alert::{AlertKind, DATA_KEY};
 use stack_model::{NodeId, ServiceKey, StackName};
 use stack_planner::State;
@@ -9,7 +10,7 @@ use stack_planner::names::node_name;
 use stack_planner::volumes::copies::{self, FormerStandby, Stranded};
 use stack_planner::volumes::departures::{self, Detached};
 use stack_planner::volumes::losses::{self, Loss};
-use stack_planner::volumes::{self, Volume, backups, groups, inventory, is_host_path, location, unverified};
+use stack_planner::volumes::{self, Volume, groups, inventory, is_host_path, location, unverified};
 
 use super::Finding;
 use super::gaps::{Gap, gaps};

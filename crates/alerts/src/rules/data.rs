@@ -1,6 +1,7 @@
 //! Pure. Backups and standby copies that are not up to date.
 
 use stack_impact::backup_schedules;
+use stack_impact::backups;
 use stack_model::Timestamp;
 use stack_model::access::ObjectKind;
 use stack_model::alert::AlertKind;
@@ -8,7 +9,7 @@ use stack_planner::State;
 use stack_planner::access::owners;
 use stack_planner::names::node_name;
 use stack_planner::volumes::moves::LastBackup;
-use stack_planner::volumes::{backups, standby};
+use stack_planner::volumes::standby;
 
 use super::hosts::lost_key;
 use super::{Finding, host_key};

@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use stack_api::volumes::SaveVolumeRequest;
 use stack_api::{ErrorBody, ErrorCode, routes};
+use stack_impact::backups::{credentials, schedule_of, scheduled};
 use stack_leader::backups::{self, Attempt, Outcome};
 use stack_model::node::PROTOCOL_0_3;
 use stack_model::spec::BackupSpec;
 use stack_model::{Contents, Timestamp};
 use stack_planner::State;
-use stack_planner::volumes::backups::{credentials, schedule_of, scheduled};
 use stack_planner::volumes::copies::current_nodes;
 use stack_planner::volumes::{Volume, tasks};
 

@@ -4,9 +4,10 @@ use std::collections::BTreeSet;
 
 use stack_api::examination::{Finding, Verdict};
 use stack_impact::backup_schedules;
+use stack_impact::backups;
 use stack_model::schedule::stamp;
 use stack_model::{Node, Timestamp};
-use stack_planner::volumes::{backups, copies, groups, inventory, location, services, standby};
+use stack_planner::volumes::{copies, groups, inventory, location, services, standby};
 use stack_planner::{State, images};
 
 /// Findings for tasks that wait for a host's data, failed backups, and tasks that are missing from the restored state.

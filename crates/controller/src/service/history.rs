@@ -220,7 +220,7 @@ pub async fn rollback(
     let mut data_warnings = super::data_warnings::of_stack(context, &state, after, None);
     data_warnings.extend(kept);
     data_warnings.extend(restored_routes::warnings(&state, after.0));
-    let warnings = stack_impact::rollback::warnings(stack, after.0);
+    let warnings = stack_planner::release::rollback::warnings::of(stack, after.0);
     let revision = stack.revision;
     let command = releases::command(&state, (spec, Contents::new()), Some(revision), services, options);
     let applied = context.propose(command).await?;

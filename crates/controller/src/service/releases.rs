@@ -86,7 +86,8 @@ pub async fn control_rollout(
     let mut data_warnings = restored.as_ref().map(warnings).unwrap_or_default();
     data_warnings.extend(restored.iter().flat_map(|spec| restored_routes::warnings(&state, spec)));
     let undone = state.stacks.get(&stack).zip(restored.as_ref());
-    let warnings = undone.map(|(stack, spec)| stack_impact::rollback::warnings(stack, spec)).unwrap_or_default();
+    let warnings =
+        undone.map(|(stack, spec)| stack_planner::release::rollback::warnings::of(stack, spec)).unwrap_or_default();
     let Written { revision, changed } = match command {
         Some(command) => context.write(command).await?,
         None => Written { revision: state.revision, changed: false },

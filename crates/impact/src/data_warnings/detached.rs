@@ -105,7 +105,8 @@ pub(super) fn warnings(
         warnings.extend(of_removed_stack(&data, spec, &after, sees));
     }
     let own = after.iter().filter(|new| deployed.is_none() && new.volume.name.is_none() && !new.volume.external);
-    for new in own.filter(|new| seen.insert(&new.name)) {
+    // A read-only relative mount has the files of the project.
+    for new in own.filter(|new| (new.writes || new.source.is_none()) && seen.insert(&new.name)) {
         let Some(old) = of_former_name(&data, spec, origin, new).filter(|old| sees(old)) else { continue };
         let remedy = data.carry_over(spec, old, new);
         let condition = if data.of(&new.name).is_some() { "has data of an earlier deploy" } else { "is new and empty" };

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
+use crate::backups;
 use stack_model::StackSpec;
 use stack_planner::State;
-use stack_planner::volumes::backups;
 
 use super::mounted::{Mounted, mounted};
 

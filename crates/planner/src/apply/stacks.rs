@@ -151,7 +151,8 @@ fn store_stack(state: &mut State, deploy: Deploy, entry: &Entry) -> Result<Appli
     let moves_routes = judged.is_some_and(|stack| handover::needs_atomic_release(&stack.spec, &spec));
     let options =
         ReleaseOptions { atomic: options.atomic || (moves_routes && options.kind == ReleaseKind::Deploy), ..options };
-    let evidence = judged.map(|stack| verdict::late_evidence(state, stack));
+    let evidence =
+        judged.map(|stack| (verdict::late_evidence(state, stack), release::failed_jobs::only_failed(state, stack)));
     let created_at = present.as_ref().map_or(now, |stack| stack.created_at);
     // Keep the stored origin if the client sends none.
     let origin = entry.origin.clone().or_else(|| present.as_ref().and_then(|stack| stack.origin.clone()));
@@ -200,7 +201,7 @@ fn store_stack(state: &mut State, deploy: Deploy, entry: &Entry) -> Result<Appli
         released.extend(keys.iter().filter(is_restarted).cloned());
         released.iter().for_each(|key| releases::prepare_service(state, key, &spec, &options));
         let services = released.into_iter().map(|key| key.service).collect();
-        Some(release::begin(before.as_mut(), (services, evidence), (options, follows_restore), (revision, now)))
+        Some(release::begin(before.as_mut(), services, evidence, (options, follows_restore), (revision, now)))
     } else {
         before.as_ref().is_none_or(|stack| *stack.spec != spec).then_some(NewVersion::Change(None))
     };
@@ -464,10 +465,12 @@ pub(super) fn roll_back(state: &mut State, key: &ServiceKey, version: u64, reaso
     let Some(PreviousVersion { spec: previous, task_spec }) = service.previous.clone() else {
         return false;
     };
-    // Keep the current replica count, but not another kind of slots: the old version would get other volumes in them.
+    // Keep the current replica count, unless the release has lowered it. In another kind of slots the old version would get other volumes.
     let has_other_slots = service.spec.mode.slots().is_some() != previous.mode.slots().is_some();
-    let mode =
-        if has_other_slots && state.controllers_support(PROTOCOL_0_4) { previous.mode } else { service.spec.mode };
+    let is_lowered = service.spec.mode.slots() < previous.mode.slots()
+        && state.stacks.get(&key.stack).is_some_and(|stack| stack.scaled_at(&key.service) < Some(version));
+    let is_undone = (has_other_slots || is_lowered) && state.controllers_support(PROTOCOL_0_4);
+    let mode = if is_undone { previous.mode } else { service.spec.mode };
     let spec = ServiceSpec { mode, ..(*previous).clone() };
     let revision = state.revision;
     if let Some(service) = state.services.get_mut(key) {

@@ -212,19 +212,7 @@ pub(crate) fn is_same_service(one: &StackSpec, other: &StackSpec, name: &Service
     one.services.get(name) == other.services.get(name) && files_of(one, name) == files_of(other, name)
 }
 
-/// Like `is_same_service`, whatever the replica counts are.
-#[must_use]
-pub fn has_same_definition(one: &StackSpec, other: &StackSpec, name: &ServiceName) -> bool {
-    let definition = |spec: &StackSpec| {
-        let mut service = spec.services.get(name)?.clone();
-        service.mode = service.mode.with_slots(1).unwrap_or(service.mode);
-        service.labels.remove(AS_SENT);
-        Some(service)
-    };
-    definition(one) == definition(other) && files_of(one, name) == files_of(other, name)
-}
-
-fn files_of(spec: &StackSpec, name: &ServiceName) -> [Vec<Option<ContentId>>; 2] {
+pub(super) fn files_of(spec: &StackSpec, name: &ServiceName) -> [Vec<Option<ContentId>>; 2] {
     [FileKind::Secret, FileKind::Config].map(|kind| {
         let keys = spec.services.get(name).into_iter().flat_map(|service| service.file_keys(kind));
         keys.map(|key| spec.files(kind).get(key)?.content.clone()).collect()

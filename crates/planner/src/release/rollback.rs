@@ -4,6 +4,7 @@
 //! or if it has recovered and its successor is undone.
 
 mod candidates;
+pub mod warnings;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -74,6 +75,21 @@ impl Stack {
     pub fn rollback_limit(&self) -> Option<u64> {
         let follows_restore = |version: &&Version| version.release.as_ref().is_some_and(|one| one.follows_restore);
         self.versions.iter().rfind(follows_restore).map(|version| version.revision)
+    }
+
+    /// The revision of the scaling that a service has its count from. Later releases may have carried it.
+    pub(crate) fn scaled_at(&self, name: &ServiceName) -> Option<u64> {
+        let mode = |version: &Version| Some(version.spec.as_ref().unwrap_or(&self.spec).services.get(name)?.mode);
+        let mut pairs = self.versions.iter().rev().zip(self.versions.iter().rev().skip(1));
+        let (change, _) = pairs.find(|(later, earlier)| mode(later) != mode(earlier))?;
+        change.scaled.then_some(change.revision)
+    }
+
+    /// Whether no deploy of a service has replaced its scaling with the count of a file.
+    fn is_scaled(&self, name: &ServiceName) -> bool {
+        let deploys = |one: &Release| one.kind == ReleaseKind::Deploy && one.services.contains(name);
+        let deployed = self.versions.iter().rfind(|version| version.release.as_ref().is_some_and(deploys));
+        self.scaled_at(name) > deployed.map(|version| version.revision)
     }
 
     /// The count that a service had before it was scaled to 0, if a version has merely inherited that 0.
@@ -210,7 +226,7 @@ fn overlaid(
     Some(Target { revision: release.revision, replicas: counts, overlay: Some(overlay) })
 }
 
-/// Scaling since the latest release stays, except to 0. Otherwise a service gets the count that it last had in the target.
+/// Scaling since the latest deploy of a service stays, except to 0. Otherwise a service gets the count that it last had in the target.
 fn replicas(stack: &Stack, history: &History<'_>, target: &Released<'_>) -> BTreeMap<ServiceName, u32> {
     let latest = &history.latest;
     let next = stack.versions.iter().find(|version| version.revision > target.revision);
@@ -222,8 +238,9 @@ fn replicas(stack: &Stack, history: &History<'_>, target: &Released<'_>) -> BTre
             (&new.container.mounts, &new.ports, &new.networks, &new.placement)
                 == (&old.container.mounts, &old.ports, &old.networks, &old.placement)
         };
-        let is_scaled =
-            |new: &&ServiceSpec| latest.spec.services.get(name).is_some_and(|released| released.mode != new.mode);
+        let is_scaled = |new: &&ServiceSpec| {
+            stack.is_scaled(name) || latest.spec.services.get(name).is_some_and(|released| released.mode != new.mode)
+        };
         let positive = |service: &ServiceSpec| service.mode.slots().filter(|count| *count > 0);
         let present = stack.spec.services.get(name).filter(is_scaled).filter(fits).and_then(positive);
         // A release or a scaling has ended that maintenance window. Only an abort returns to it.
@@ -267,24 +284,6 @@ pub(crate) fn of_failed(state: &State, stack: &Stack, failed: Option<&ServiceNam
     };
     target.replicas.extend(stack.spec.services.keys().filter(is_scaled_away).map(|name| (name.clone(), 0)));
     Some(target)
-}
-
-/// Describes each scaling since the latest release that does not survive the return to `restored`.
-#[must_use]
-pub fn dropped_scalings(stack: &Stack, restored: &StackSpec) -> Vec<String> {
-    let released = stack.latest_release().and_then(|(version, _)| stack.spec_at(version.revision));
-    let describe = |(name, service): (&ServiceName, &ServiceSpec)| {
-        let count = service.mode.slots().filter(|_| service.container.sidecar.is_none())?;
-        (released?.services.get(name)?.mode != service.mode).then_some(())?;
-        let result = match restored.services.get(name).map(|old| old.mode.slots()) {
-            Some(Some(old)) if old == count => return None,
-            Some(Some(old)) => format!("returns to {old}"),
-            Some(None) => "returns to global mode".to_owned(),
-            None => "is removed".to_owned(),
-        };
-        Some(format!("{}/{name} was scaled to {count}, and {result}", stack.spec.name))
-    };
-    stack.spec.services.iter().filter_map(describe).collect()
 }
 
 /// The command for an operator's action. `None` if it would repeat an abort.

@@ -62,7 +62,11 @@ pub(crate) fn has(state: &State, service: &Service, task: &Task) -> bool {
 fn is_surplus_for_later(state: &State, service: &Service, task: &Task) -> bool {
     let released = || since_proven(state, &task.service).first().copied().flatten();
     let is_update = service.rollout.stable().is_some() || service.rollout.is_rollback();
-    let is_rolling = is_update && !service.rollout.is_requested_rollback() && service.spec.update.parallelism != 0;
+    let is_rolling = if service.rollout.is_requested_rollback() {
+        task.status.ready && service.spec.rollback.as_ref().unwrap_or(&service.spec.update).parallelism != 0
+    } else {
+        is_update && service.spec.update.parallelism != 0
+    };
     // They count for `max_replicas_per_node`.
     let is_in_the_way = || service.unplaced.is_some() && fits_an_empty_node(state, &task.service, service);
     (service.rollout.is_gated() || service.rollout.has_canaries() || (is_rolling && !is_in_the_way()))
@@ -90,8 +94,10 @@ pub(crate) fn are_needed(
     if stand_ins::cannot_start(state, key, service) || service.rollout.is_halted() {
         return true;
     }
-    let are_several =
-        count > 1 || state.tasks_of(key).any(|task| task.is_active() && is_surplus_for_later(state, service, task));
-    stand_ins::may_overlap(state, (key, old, are_several), service)
+    // Whatever they hold, they would also run beside the new version in an update without a change of the count.
+    let is_surplus = |task: &Task| task.is_active() && is_surplus_for_later(state, service, task);
+    let are_replicas = state.tasks_of(key).filter(|task| matches!(task.slot, Slot::Replica(_))).any(is_surplus);
+    let are_several = count > 1 || state.tasks_of(key).any(is_surplus);
+    (are_replicas || stand_ins::may_overlap(state, (key, old, are_several), service))
         && stand_ins::is_unproven(state, (key, service), now, needs)
 }

@@ -3,20 +3,17 @@
 //! The last handled due time is in the replicated state and only moves forward, so each due time starts at most one run, whichever
 //! leader proposes it. The tasks of a run are those created after it started. A deploy therefore neither starts nor interrupts one.
 
-use std::collections::BTreeSet;
-
 use serde::{Deserialize, Serialize};
 use stack_model::job::{Concurrency, JobRun, JobSchedule, MissedFires, RunOutcome};
 use stack_model::node::PROTOCOL_0_4;
-use stack_model::{DesiredState, Milliseconds, Phase, Readiness, ServiceKey, ServiceName, Slot, Task, Timestamp};
+use stack_model::{DesiredState, Milliseconds, Phase, Readiness, ServiceKey, Slot, Task, Timestamp};
 
 use crate::command::{Change, Plan};
 use crate::names::{because, located};
 use crate::rejected::Rejected;
-use crate::release::history::has_same_definition;
 use crate::rollout::jobs::has_succeeded;
 use crate::rollout::{desired_slots, is_current};
-use crate::state::{Service, Stack, State};
+use crate::state::{Service, State};
 use crate::volumes::reconciliation::awaited_hosts;
 
 /// The number of runs kept for each job.
@@ -25,8 +22,8 @@ const MAX_RUNS: usize = 20;
 const MAX_DELAY: Milliseconds = Milliseconds::from_seconds(30);
 /// A run fails when nodes have rejected one of its tasks this often.
 const MAX_REJECTIONS: usize = 3;
-const NO_REPLICAS: &str = "the job is scaled to 0";
-const STOPPED: &str = "the job was stopped";
+pub(crate) const NO_REPLICAS: &str = "the job is scaled to 0";
+pub(crate) const STOPPED: &str = "the job was stopped";
 
 /// The schedule state of a job.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -62,20 +59,6 @@ impl Runs {
             self.history.remove(skipped.or(ended).unwrap_or(0));
         }
     }
-}
-
-/// The scheduled jobs whose runs have only failed since they got their present definition.
-pub(crate) fn only_failed(state: &State, stack: &Stack) -> BTreeSet<ServiceName> {
-    let has_only_failed = |name: &ServiceName, runs: &Runs| {
-        let is_alike = |at: &u64| stack.spec_at(*at).is_some_and(|spec| has_same_definition(spec, &stack.spec, name));
-        let since = stack.versions.iter().rev().map(|version| version.revision).take_while(is_alike).last();
-        let has_had_chance = |run: &&JobRun| !matches!(run.reason.as_deref(), Some(NO_REPLICAS | STOPPED));
-        let own = runs.history.iter().filter(|run| Some(run.id) > since).filter(has_had_chance);
-        let ended = own.filter(|run| !matches!(run.outcome, RunOutcome::Running | RunOutcome::Skipped));
-        ended.map(|run| run.outcome != RunOutcome::Succeeded).min() == Some(true)
-    };
-    let jobs = state.services_of(&stack.spec.name).filter_map(|(key, job)| Some((&key.service, job.runs.as_ref()?)));
-    jobs.filter(|(name, runs)| has_only_failed(name, runs)).map(|(name, _)| name.clone()).collect()
 }
 
 /// The schedule state after a change of the service. A new schedule starts now: its earlier due times were not missed.

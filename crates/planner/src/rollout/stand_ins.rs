@@ -1,7 +1,7 @@
 //! Pure. Which tasks of a renamed service stay for now, and their healing. See [`crate::renames`].
 
 use stack_model::node::PROTOCOL_0_4;
-use stack_model::spec::{NetworkMode, UpdateOrder};
+use stack_model::spec::{Mount, MountSource, NetworkMode, UpdateOrder};
 use stack_model::{Availability, DesiredState, Phase, ServiceKey, Slot, StackName, Task, Timestamp};
 
 use crate::networks::ports;
@@ -87,7 +87,7 @@ pub(super) fn may_overlap(
 ) -> bool {
     // With several replicas, two versions also run at once in a rolling update.
     let may_share_ports = ports::may_start_first(&old.spec) || ports::may_start_first(&new.spec);
-    let is_rolling = are_several && may_share_ports && !holds_resources(state, key, old);
+    let is_rolling = are_several && may_share_ports && !holds_exclusively(state, key, old);
     // A new sidecar waits for the old one with its name or its volume, and is not reported as pending.
     let has_sidecars = !old.task_spec.sidecars.is_empty() || !new.task_spec.sidecars.is_empty();
     (new.spec.update.order == UpdateOrder::StartFirst || is_rolling) && !has_sidecars
@@ -121,21 +121,30 @@ fn holds_anything(state: &State, key: &ServiceKey, service: &Service) -> bool {
 }
 
 fn holds_resources(state: &State, key: &ServiceKey, service: &Service) -> bool {
-    let mut networks = service.task_spec.networks.keys().filter_map(|name| state.networks.get(name));
     let has_claim = |spec: &stack_model::TaskSpec| {
         spec.resources.cpu_reservation_millis > 0
             || spec.resources.memory_reservation_bytes > 0
             || !spec.container.mounts.is_empty()
-            || spec.container.network_mode == NetworkMode::Host
-            || volumes::has_local_data(state, spec)
     };
     let has_limit =
         |task: &Task| state.nodes.get(&task.node).is_some_and(|node| node.description.capacity.max_tasks.is_some());
     service.task_spec.with_sidecars().any(has_claim)
+        || state.tasks_of(key).any(|task| !task.resources.is_empty() || has_limit(task))
+        || holds_exclusively(state, key, service)
+}
+
+/// Whether its tasks have something that another service cannot get on any host while they run.
+fn holds_exclusively(state: &State, key: &ServiceKey, service: &Service) -> bool {
+    let mut networks = service.task_spec.networks.keys().filter_map(|name| state.networks.get(name));
+    let is_stored = |mount: &Mount| !mount.read_only && !matches!(mount.source, MountSource::Tmpfs { .. });
+    let has_claim = |spec: &stack_model::TaskSpec| {
+        spec.container.mounts.iter().any(is_stored)
+            || spec.container.network_mode == NetworkMode::Host
+            || volumes::has_local_data(state, spec)
+    };
+    service.task_spec.with_sidecars().any(has_claim)
         || networks.any(|network| network.fixed.contains_key(key))
-        || state
-            .tasks_of(key)
-            .any(|task| !task.resources.is_empty() || has_limit(task) || volumes::has_anonymous(state, task))
+        || state.tasks_of(key).any(|task| volumes::has_anonymous(state, task))
 }
 
 pub(crate) fn may_stay(state: &State, task: &Task) -> bool {

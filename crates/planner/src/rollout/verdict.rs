@@ -163,7 +163,6 @@ pub struct LateEvidence {
     pub(crate) recovered: BTreeSet<ServiceName>,
     /// They have succeeded and never worked: a route was dead from the start, or they had no replicas then.
     pub disproved: BTreeSet<ServiceName>,
-    pub(crate) failed_jobs: BTreeSet<ServiceName>,
 }
 
 #[must_use]
@@ -199,7 +198,6 @@ pub fn late_evidence(state: &State, stack: &Stack) -> LateEvidence {
     LateEvidence {
         recovered: unproven.filter(works).map(|(key, _)| key.service.clone()).collect(),
         disproved: judged.filter(has_never_worked).map(|(key, _)| key.service.clone()).collect(),
-        failed_jobs: super::runs::only_failed(state, stack),
     }
 }
 

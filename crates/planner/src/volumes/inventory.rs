@@ -386,7 +386,7 @@ pub(crate) fn of_service<'a, T>(
 }
 
 /// The entries for one volume of a task spec.
-pub(crate) fn of_volume<'a, T>(
+pub fn of_volume<'a, T>(
     by_name: &'a OrdMap<String, T>,
     volume: &'a VolumeSpec,
 ) -> impl Iterator<Item = (&'a String, &'a T)> {

@@ -6,15 +6,15 @@ use crate::state::{Service, Stack};
 
 /// A volume of a service.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Declared<'a> {
+pub struct Declared<'a> {
     /// From a task spec, with the full name.
-    pub(crate) mounted: &'a VolumeSpec,
+    pub mounted: &'a VolumeSpec,
     /// From the stack file.
-    pub(crate) settings: &'a VolumeSpec,
+    pub settings: &'a VolumeSpec,
 }
 
 /// Until a rollout has succeeded, the stable version may run. Its volumes keep the settings of the last file that had them.
-pub(crate) fn declared<'a>(stack: &'a Stack, service: &'a Service) -> impl Iterator<Item = Declared<'a>> {
+pub fn declared<'a>(stack: &'a Stack, service: &'a Service) -> impl Iterator<Item = Declared<'a>> {
     let stable = service.rollout.stable().into_iter().map(|stable| &stable.task_spec);
     let all = std::iter::once(&service.task_spec).chain(stable).flat_map(|spec| &spec.volumes);
     all.filter_map(move |(key, mounted)| {

@@ -663,10 +663,7 @@ fn a_second_backup_schedule_of_a_volume_is_reported() {
         cluster.deploy(reporting(mounting("reader:1", &["x:ro"]), with_backup(to)));
         cluster.settle_over_time();
         assert_eq!(stack_impact::backup_schedules::overruled(&cluster.state).len(), problems);
-        assert_eq!(
-            stack_planner::volumes::backups::schedule_of(&cluster.state, "shop_x").expect("a schedule").1.to,
-            "/one"
-        );
+        assert_eq!(stack_impact::backups::schedule_of(&cluster.state, "shop_x").expect("a schedule").1.to, "/one");
     }
 }
 

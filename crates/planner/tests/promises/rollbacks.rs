@@ -1,18 +1,18 @@
 //! A rollback goes to the last good release, whatever was scaled or repeated, and a release is judged by its own time.
 
-use stack_impact::rollback::{warnings, with_late_evidence};
+use stack_impact::rollback::with_late_evidence;
 use stack_model::ingress::IngressRoute;
 use stack_model::job::JobSchedule;
 use stack_model::lifecycle::{Dependency, DependencyCondition};
 use stack_model::release::ReleaseOutcome::{Failed, InProgress, Succeeded};
 use stack_model::release::{ReleaseKind, RolloutAction};
-use stack_model::spec::FailureAction;
+use stack_model::spec::{FailureAction, Mount, MountSource};
 use stack_model::swarm::AS_SENT;
 use stack_model::{Exit, Milliseconds, Phase, Readiness, StackSpec, TaskId};
 use stack_planner::Command;
 use stack_planner::alerts::AlertChange;
 use stack_planner::release::ReleaseOptions;
-use stack_planner::release::rollback::Scope;
+use stack_planner::release::rollback::{Scope, warnings};
 use stack_testkit::cluster::{Cluster, rollback_of};
 use stack_testkit::specs::{key, service, stack};
 
@@ -728,7 +728,7 @@ fn a_forced_update_after_a_scaling_is_no_version_to_return_to() {
         release(&mut cluster, spec, Some("web"), options).unwrap();
         cluster.settle_over_time();
         assert!(roll_back(&mut cluster, scope));
-        assert_eq!(running(&mut cluster), ["web:2"]);
+        assert_eq!(running(&mut cluster), ["web:2"; 2]);
     }
 }
 
@@ -821,7 +821,7 @@ fn a_scaling_that_an_undo_does_not_keep_is_named() {
         release(&mut cluster, bad, None, ReleaseOptions { atomic: true, ..Default::default() }).unwrap();
         cluster.scale(name, count);
         let (_, restored) = rollback_of(app(&cluster), Scope::Latest).unwrap();
-        assert_eq!(warnings(app(&cluster), &restored), Vec::from_iter(expected));
+        assert_eq!(warnings::of(app(&cluster), &restored), Vec::from_iter(expected));
         end_newest(&mut cluster, name, Phase::Failed);
         cluster.settle_over_time();
         let mut reasons = app(&cluster).versions.iter().filter_map(|version| version.release.as_ref()?.reason.as_ref());
@@ -863,7 +863,7 @@ fn a_rollback_skips_a_scheduled_job_whose_runs_have_only_failed() {
             deploy_and_run(&mut cluster, (4, 3), &[Phase::Failed; 25]);
             let before = app(&cluster).clone();
             assert!(roll_back(&mut cluster, scope));
-            let warned = warnings(&before, &app(&cluster).spec).concat();
+            let warned = warnings::of(&before, &app(&cluster).spec).concat();
             assert_eq!(warned.contains("app/report does not return to revision"), job == "report:1", "{warned}");
             settle_release(&mut cluster);
             assert!(!roll_back(&mut cluster, scope));
@@ -884,6 +884,101 @@ fn a_scheduled_job_without_a_better_version_returns_with_a_warning() {
         assert!(roll_back(&mut cluster, Scope::Stack));
         assert_eq!(cluster.service("app/report").spec.container.image.reference, "report:1");
         let expected = "app/report returns to a version whose runs have only failed";
-        assert_eq!(warnings(&before, &app(&cluster).spec), [expected]);
+        assert_eq!(warnings::of(&before, &app(&cluster).spec), [expected]);
     }
+}
+
+#[test]
+fn a_failed_job_stays_known_across_schedules_labels_and_a_redeploy() {
+    let changes: [fn(&mut Cluster); 3] = [
+        |cluster| edit_job(cluster, |job| job.schedule.iter_mut().for_each(|one| one.cron = "0 0 2 2 *".to_owned())),
+        |cluster| edit_job(cluster, |job| drop(job.labels.insert("a".to_owned(), "b".to_owned()))),
+        |cluster| {
+            assert!(roll_back(cluster, Scope::Stack));
+            settle_release(cluster);
+            deploy_and_run(cluster, (1, 2), &[]);
+        },
+    ];
+    for change in changes {
+        let mut cluster = Cluster::of_nodes(1);
+        deploy_and_run(&mut cluster, (1, 1), &[Phase::Complete]);
+        deploy_and_run(&mut cluster, (1, 2), &[Phase::Failed]);
+        change(&mut cluster);
+        deploy_and_run(&mut cluster, (1, 3), &[Phase::Failed]);
+        assert!(roll_back(&mut cluster, Scope::Stack));
+        assert_eq!(cluster.service("app/report").spec.container.image.reference, "report:1");
+    }
+}
+
+fn edit_job(cluster: &mut Cluster, change: fn(&mut stack_model::ServiceSpec)) {
+    let mut spec = StackSpec::clone(&app(cluster).spec);
+    change(spec.services.get_mut(&key("app/report").service).unwrap());
+    cluster.deploy(spec);
+    settle_release(cluster);
+}
+
+#[test]
+fn a_scaling_survives_the_undo_of_releases_that_have_only_carried_it() {
+    let both = |web, worker| stack("app", [("web", service(web).start_first()), ("worker", service(worker))]);
+    let mut cluster = deployed(1, both("web:1", "worker:1"));
+    cluster.deploy(both("web:2", "worker:2"));
+    cluster.settle_over_time();
+    cluster.scale("app/web", 2);
+    cluster.scale("app/worker", 3);
+    for scope in [Scope::Service(&key("app/web").service), Scope::Stack] {
+        assert!(roll_back(&mut cluster, scope));
+        assert_eq!((running(&mut cluster), cluster.active("app/worker").len()), (vec!["web:1".to_owned(); 2], 3));
+    }
+
+    cluster.deploy(both("web:bad", "worker:1"));
+    end_newest(&mut cluster, "app/web", Phase::Failed);
+    cluster.scale("app/web", 3);
+    control(&mut cluster, RolloutAction::Resume).unwrap();
+    control(&mut cluster, RolloutAction::Abort).unwrap();
+    assert_eq!(running(&mut cluster), ["web:1"; 3]);
+}
+
+#[test]
+fn the_automatic_rollback_of_a_service_undoes_the_lower_count_of_its_release_and_no_scaling() {
+    let version = |image, count| {
+        stack("app", [("web", service(image).replicas(count).start_first().on_failure(FailureAction::Rollback))])
+    };
+    for (scaled, expected) in [(None, 4), (Some(2), 2)] {
+        let mut cluster = deployed(1, version("web:1", 4));
+        cluster.deploy(version("web:bad", 1));
+        scaled.into_iter().for_each(|count| _ = cluster.scale("app/web", count));
+        end_newest(&mut cluster, "app/web", Phase::Failed);
+        assert_eq!(running(&mut cluster), vec!["web:1"; expected]);
+        cluster.scale("app/web", 1);
+        assert_eq!(running(&mut cluster), ["web:1"]);
+    }
+}
+
+#[test]
+fn a_reservation_or_a_mount_does_not_end_the_old_tasks_before_a_lower_count_or_a_new_name_works() {
+    let tmpfs: MountSource = serde_json::from_str(r#"{"tmpfs": {}}"#).unwrap();
+    let mount = Mount { target: "/d".to_owned(), read_only: false, source: tmpfs };
+    for (name, has_mount) in [("web", false), ("web", true), ("site", false), ("site", true)] {
+        let version = |name, image, count| {
+            let web = service(image).replicas(count).reserve_memory(u64::from(!has_mount));
+            stack("app", [(name, web.with(|spec| spec.container.mounts.extend(has_mount.then(|| mount.clone()))))])
+        };
+        let mut cluster = deployed(1, version("web", "web:1", 3));
+        cluster.deploy(version(name, "web:2", 1));
+        crate::route_changes::settle_with_broken(&mut cluster, name);
+        let old = cluster.active("app/web").into_iter().filter(|task| task.spec.container.image.reference == "web:1");
+        assert!(old.count() >= 2, "{name} {has_mount}");
+    }
+}
+
+#[test]
+fn the_lower_count_of_a_rollback_waits_until_its_version_works() {
+    let version = |image, count| stack("app", [("web", service(image).replicas(count))]);
+    let mut cluster = deployed(1, version("web:1", 1));
+    cluster.deploy(version("web:2", 3));
+    cluster.settle_over_time();
+    assert!(roll_back(&mut cluster, Scope::Stack));
+    crate::route_changes::settle_with_broken(&mut cluster, "web");
+    let surplus = cluster.active("app/web").into_iter().filter(|task| task.slot > stack_model::Slot::Replica(1));
+    assert_eq!((surplus.count(), outcomes(&cluster)), (2, vec![Succeeded, Succeeded, Failed]));
 }

@@ -1,9 +1,9 @@
 //! Scheduled backups of volumes. Checks that one whose hosts are up succeeds in the end, whatever happened at its time.
 
+use stack_impact::backups::scheduled;
 use stack_leader::backups::{Outcome, record};
 use stack_model::Timestamp;
 use stack_model::spec::BackupSpec;
-use stack_planner::volumes::backups::scheduled;
 use stack_planner::volumes::copies::current_nodes;
 
 use super::world::{EPOCH, World};

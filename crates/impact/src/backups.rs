@@ -5,10 +5,9 @@ use std::collections::BTreeSet;
 use stack_model::schedule::Schedule;
 use stack_model::spec::{BackupSpec, StackSpec};
 use stack_model::{Content, Contents, FileKind, Milliseconds, NodeId, Phase, TaskId, Timestamp};
-
-use crate::state::{Stack, State};
-use crate::volumes::protection::{Declared, declared};
-use crate::volumes::{self, Volume, inventory};
+use stack_planner::volumes::protection::{Declared, declared};
+use stack_planner::volumes::{self, Volume, inventory};
+use stack_planner::{Stack, State};
 
 /// A backup may take this long before it is overdue.
 const GRACE: Milliseconds = Milliseconds::from_seconds(3600);
@@ -69,7 +68,7 @@ pub fn credentials(state: &State, stack: &StackSpec, spec: &BackupSpec, new: &Co
 }
 
 impl Scheduled<'_> {
-    /// See [`super::unverified`].
+    /// See [`volumes::unverified`].
     #[must_use]
     pub fn keeps_all(&self, state: &State) -> bool {
         state.unverified.stacks.contains(&self.stack.spec.name)
