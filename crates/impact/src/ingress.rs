@@ -56,7 +56,7 @@ pub fn document(state: &State) -> IngressDocument {
         let predecessor = routed.predecessor(route).filter(|old| old.service.stack == key.stack);
         let served = predecessor.map_or_else(
             || with_redirects_in_force(&routed.earlier, route.clone()),
-            |old| versions::for_predecessor(old, route),
+            |old| versions::for_predecessor(state, old, route),
         );
         if !document.certificates.contains_key(&route.host) {
             document.certificates.extend(certificate(state, routed, &served).map(|pem| (route.host.clone(), pem)));
@@ -70,7 +70,10 @@ pub fn document(state: &State) -> IngressDocument {
         let content = |name: &String| routed.secrets.get(name).and_then(|id| state.contents.get(id)).cloned();
         document.routes.push(ServedRoute {
             service: predecessor.map_or(key, |old| &old.service).clone(),
-            users: served.basic_auth.as_ref().and_then(content),
+            users: served.basic_auth.as_ref().and_then(content).map(|users| match predecessor {
+                Some(old) => versions::users_of_predecessor(state, old, route, users),
+                None => users,
+            }),
             backend_ca: served.options.backend_ca.as_ref().and_then(content),
             authenticator: authenticator(&key.stack, &served),
             has_canaries: routed.has_canaries,

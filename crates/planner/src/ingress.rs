@@ -95,6 +95,7 @@ impl RoutedService {
         self.secrets
             .values()
             .chain(earlier.flat_map(|earlier| earlier.roots.values()))
+            .chain(self.predecessors().flat_map(|old| &old.users))
             .chain(self.former_routes().flat_map(|former| &former.users))
     }
 

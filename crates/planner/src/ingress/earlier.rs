@@ -18,7 +18,7 @@ use crate::state::{Service, State};
 pub struct EarlierRoutes {
     /// With the redirects of the whole stack.
     pub routes: Vec<IngressRoute>,
-    /// The contents of their `backend_ca`.
+    /// The contents of their `backend_ca` and `basic_auth`.
     pub roots: BTreeMap<String, ContentId>,
     /// The outdated versions that had them, and that have tasks or may get some.
     pub versions: BTreeSet<u64>,
@@ -29,7 +29,7 @@ pub struct EarlierRoutes {
 }
 
 fn roots(routed: &RoutedService) -> BTreeMap<String, ContentId> {
-    let names = routed.routes.iter().flat_map(|route| &route.options.backend_ca);
+    let names = routed.routes.iter().flat_map(|route| route.options.backend_ca.iter().chain(&route.basic_auth));
     names.filter_map(|name| Some((name.clone(), routed.secrets.get(name)?.clone()))).collect()
 }
 

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use stack_model::ingress::{ANY_HOST, IngressRoute, PreviousPort, Tls, serving_route};
 use stack_model::node::PROTOCOL_0_4;
 use stack_model::spec::FailureAction;
-use stack_model::{ServiceKey, ServiceSpec, StackSpec, Task, TaskId};
+use stack_model::{ContentId, ServiceKey, ServiceSpec, StackSpec, Task, TaskId};
 
 use super::earlier::{EarlierRoutes, with_redirects_in_force};
 use super::redirects::{final_route, keep_local_redirects, redirect_target, redirected_to};
@@ -40,6 +40,9 @@ pub struct Predecessor {
     pub port: u16,
     /// As that service had it.
     pub route: IngressRoute,
+    /// The content that its `basic_auth` had.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub users: Option<ContentId>,
     /// See [`super::RoutedService::previous_ports`].
     pub previous: Option<PreviousPort>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -71,6 +74,7 @@ impl Predecessor {
             service: owner.clone(),
             port: route.port?,
             route: routed.for_tasks(route),
+            users: route.basic_auth.as_ref().and_then(|name| routed.secrets.get(name)).cloned(),
             previous: routed.previous_ports.get(&route.port?).cloned(),
             earlier: routed.earlier.clone(),
             from,

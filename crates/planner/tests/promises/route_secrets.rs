@@ -1,7 +1,7 @@
 //! Updates of the secrets of routes that meet another release.
 
 use stack_impact::ingress::document;
-use stack_model::ingress::IngressRoute;
+use stack_model::ingress::{ForwardAuth, IngressRoute};
 use stack_model::release::RolloutAction;
 use stack_model::{Content, ContentId, FileKind, Phase, SharedFile, StackSpec};
 use stack_planner::Command;
@@ -10,6 +10,7 @@ use stack_testkit::cluster::Cluster;
 use stack_testkit::specs::{service, stack};
 
 use crate::releases::{app, control, end_newest, release};
+use crate::route_changes::settle_with_broken;
 
 const STAFF: &str = "staff";
 
@@ -89,4 +90,49 @@ fn a_partial_release_does_not_bring_back_a_content_that_was_rolled_back() {
     assert_eq!(users(&cluster), [1]);
     update(&mut cluster);
     assert_eq!(users(&cluster), [2]);
+}
+
+/// Deploys a site whose own secret has these users.
+fn deploy_users(cluster: &mut Cluster, (name, port): (&str, u16), secret: &str, users: &[&str]) {
+    let lines = users.iter().flat_map(|user| format!("{user}:$2y$05${}\n", "a".repeat(53)).into_bytes());
+    let (id, content) = (ContentId::of_bytes([port.to_le_bytes()[0]; 32]), Content(lines.collect()));
+    let route = IngressRoute { basic_auth: Some(secret.to_owned()), ..IngressRoute::new("a.test", port) };
+    let web = service(&format!("web:{port}")).start_first().with(|spec| spec.ingress = vec![route]);
+    let mut spec = stack("app", [(name, web)]);
+    spec.secrets.insert(secret.to_owned(), SharedFile { content: Some(id.clone()), ..SharedFile::default() });
+    cluster.must(Command::PutStack { spec: Box::new(spec), expected_revision: None, contents: [(id, content)].into() });
+}
+
+#[test]
+fn a_new_user_does_not_reach_the_port_of_the_old_version_and_a_known_one_does() {
+    for name in ["web", "site"] {
+        for (secret, expected) in [(STAFF, &["ann"][..]), ("others", &["ann", "bob"])] {
+            let mut cluster = Cluster::of_nodes(1);
+            deploy_users(&mut cluster, ("web", 81), STAFF, &["ann", "bob"]);
+            cluster.settle_over_time();
+            let task = cluster.active("app/web")[0].id;
+            deploy_users(&mut cluster, (name, 80), secret, &["ann", "guest"]);
+            settle_with_broken(&mut cluster, name);
+            let served = document(&cluster.state).routes.remove(0);
+            assert_eq!((served.port_of(task), served.excluded.contains(&task)), (Some(81), false));
+            let users = stack_model::ingress::users(&served.users.unwrap()).unwrap();
+            assert_eq!(Vec::from_iter(users.keys()), expected, "{name} {secret}");
+        }
+    }
+}
+
+#[test]
+fn a_renamed_service_keeps_its_login_until_its_successor_serves() {
+    let version = |name, port, path: &str| {
+        let mut route = IngressRoute::new("a.test", port);
+        route.options.forward_auth =
+            Some(ForwardAuth { service: "login".to_owned(), path: path.to_owned(), ..ForwardAuth::default() });
+        let login = service("login").with(|spec| spec.ingress = vec![IngressRoute::new("login.test", 80)]);
+        stack("app", [(name, service("web").start_first().with(|spec| spec.ingress = vec![route])), ("login", login)])
+    };
+    let mut cluster = crate::releases::deployed(1, version("web", 81, "/strict"));
+    cluster.deploy(version("site", 80, "/lenient"));
+    settle_with_broken(&mut cluster, "site");
+    let route = document(&cluster.state).serving("a.test", "/").unwrap().route.clone();
+    assert_eq!((route.port, route.options.forward_auth.unwrap().path.as_str()), (Some(81), "/strict"));
 }
