@@ -6,8 +6,8 @@ use std::collections::BTreeSet;
 use stack_model::release::ReleaseOutcome;
 use stack_model::{ServiceKey, ServiceSpec, Slot, Task, Timestamp};
 
-use crate::rollout::{Needs, stand_ins};
-use crate::schedule::{fits_an_empty_node, matches_constraints};
+use crate::rollout::{self, Needs, stand_ins};
+use crate::schedule::matches_constraints;
 use crate::state::{Service, State};
 
 /// The definitions of a service back to the last one that is known to work, newest first. Empty if that is the present one.
@@ -62,13 +62,10 @@ pub(crate) fn has(state: &State, service: &Service, task: &Task) -> bool {
 fn is_surplus_for_later(state: &State, service: &Service, task: &Task) -> bool {
     let released = || since_proven(state, &task.service).first().copied().flatten();
     let is_update = service.rollout.stable().is_some() || service.rollout.is_rollback();
-    let is_rolling = if service.rollout.is_requested_rollback() {
-        task.status.ready && service.spec.rollback.as_ref().unwrap_or(&service.spec.update).parallelism != 0
-    } else {
-        is_update && service.spec.update.parallelism != 0
-    };
+    let is_useful = task.status.ready || (is_update && !service.rollout.is_requested_rollback());
+    let is_rolling = is_useful && rollout::policy(service).parallelism != 0;
     // They count for `max_replicas_per_node`.
-    let is_in_the_way = || service.unplaced.is_some() && fits_an_empty_node(state, &task.service, service);
+    let is_in_the_way = || stand_ins::is_crowded_out(state, &task.service, service) && !service.rollout.has_failed();
     (service.rollout.is_gated() || service.rollout.has_canaries() || (is_rolling && !is_in_the_way()))
         && service.spec.mode.slots().is_some_and(|count| count > 0 && task.slot > Slot::Replica(count))
         && released().is_some_and(|released| released.mode == service.spec.mode)
@@ -88,7 +85,7 @@ pub(crate) fn are_needed(
     }
     let stable = service.as_stable();
     let old = stable.as_ref().unwrap_or(service);
-    if stand_ins::is_in_the_way(state, key, old) {
+    if stand_ins::is_in_the_way(state, (key, old), |other| stand_ins::needs_room((key, service), other)) {
         return false;
     }
     if stand_ins::cannot_start(state, key, service) || service.rollout.is_halted() {

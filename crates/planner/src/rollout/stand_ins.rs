@@ -8,6 +8,7 @@ use crate::networks::ports;
 use crate::rollout::{self, Candidate, Needs, SlotState, desired_slots, drain, is_current};
 use crate::schedule::{fits_an_empty_node, is_on_drained_node};
 use crate::state::{Service, State};
+use crate::volumes::groups::Member;
 use crate::volumes::{location, writers};
 use crate::{renames, volumes};
 
@@ -20,8 +21,11 @@ pub(crate) fn is_needed(
 ) -> bool {
     let successors = renames::successors(state, key, old);
     let stable = successors.first().and_then(|_| old.as_stable());
+    let is_awaited = |other: &ServiceKey| successors.iter().any(|new| needs_room(*new, other));
     // Its tasks may have either version.
-    if successors.is_empty() || stable.iter().chain([old]).any(|version| is_in_the_way(state, key, version)) {
+    if successors.is_empty()
+        || stable.iter().chain([old]).any(|version| is_in_the_way(state, (key, version), is_awaited))
+    {
         return false;
     }
     let old = stable.as_ref().unwrap_or(old);
@@ -51,32 +55,39 @@ fn is_kept_from_data(state: &State, key: &ServiceKey, service: &Service, slot: S
     service.spec.mode.slots().is_some() && writers::obstacle(state, (key, service), slot).is_some()
 }
 
-/// Whether a task of the stack cannot be placed, possibly because of the old tasks of this service.
-pub(super) fn is_in_the_way(state: &State, key: &ServiceKey, old: &Service) -> bool {
-    crowded_out(state, &key.stack).any(|other| {
+/// Whether the new version of a service may need a task of `other` to be placed.
+pub(super) fn needs_room((key, new): Member<'_>, other: &ServiceKey) -> bool {
+    new.rollout.is_gated() || (key == other && !new.rollout.has_failed())
+}
+
+/// Whether a task of an awaited service cannot be placed, possibly because of the old tasks of this one.
+pub(super) fn is_in_the_way(state: &State, (key, old): Member<'_>, is_awaited: impl Fn(&ServiceKey) -> bool) -> bool {
+    crowded_out(state, &key.stack).filter(|(other, _)| is_awaited(other)).any(|(_, other)| {
         (!old.spec.ports.is_empty() && !ports::may_start_first(&other.spec)) || holds_anything(state, key, old)
     })
 }
 
-/// The services with pending tasks for which an empty node would do, and that do not wait for the host of their data.
+pub(super) fn crowded_out<'a>(state: &'a State, stack: &'a StackName) -> impl Iterator<Item = Member<'a>> {
+    state.services_of(stack).filter(|(key, service)| is_crowded_out(state, key, service))
+}
+
+/// Whether a service has pending tasks for which an empty node would do, and that do not wait for the host of their data.
 /// No old task stands in the way of the others.
-pub(super) fn crowded_out<'a>(state: &'a State, stack: &'a StackName) -> impl Iterator<Item = &'a Service> {
-    let pending =
-        state.services_of(stack).filter(|(_, one)| one.unplaced.is_some() && !one.rollout.is_gated() && !one.removing);
-    let lacks_room = |(key, service): &(&ServiceKey, &Service)| {
-        let is_unusable = |node| {
-            !state.is_up(node) || state.nodes.get(&node).is_some_and(|node| node.availability != Availability::Active)
-        };
-        let is_placed =
-            |task: &Task| task.is_active() && !task.held && is_current(service, task) && !is_unusable(task.node);
-        let is_crowded_out = |slot: Slot| {
-            !state.tasks_in(key, slot).any(is_placed)
-                && !location::bound(state, key, service, slot).is_some_and(|anchor| is_unusable(anchor.node))
-                && !is_kept_from_data(state, key, service, slot)
-        };
-        fits_an_empty_node(state, key, service) && desired_slots(state, key, service).into_iter().any(is_crowded_out)
+pub(super) fn is_crowded_out(state: &State, key: &ServiceKey, service: &Service) -> bool {
+    let is_unusable = |node| {
+        !state.is_up(node) || state.nodes.get(&node).is_some_and(|node| node.availability != Availability::Active)
     };
-    pending.filter(lacks_room).map(|(_, service)| service)
+    let is_placed =
+        |task: &Task| task.is_active() && !task.held && is_current(service, task) && !is_unusable(task.node);
+    let lacks_room = |slot: Slot| {
+        !state.tasks_in(key, slot).any(is_placed)
+            && !location::bound(state, key, service, slot).is_some_and(|anchor| is_unusable(anchor.node))
+            && !is_kept_from_data(state, key, service, slot)
+    };
+    let is_pending = service.unplaced.is_some() && !service.rollout.is_gated() && !service.removing;
+    is_pending
+        && fits_an_empty_node(state, key, service)
+        && desired_slots(state, key, service).into_iter().any(lacks_room)
 }
 
 /// Whether the old tasks may run beside those that take their place.
@@ -165,11 +176,7 @@ pub(crate) fn may_stay(state: &State, task: &Task) -> bool {
 fn is_replaceable(state: &State, task: &Task) -> bool {
     let Some(service) = state.services.get(&task.service) else { return false };
     let stable = service.as_stable();
-    let is_fit = |version: &Service| {
-        // A pending replacement would make the other old tasks yield.
-        let may_wait = service.removing || service.rollout.is_gated() || !holds_anything(state, &task.service, version);
-        is_current(version, task) && !version.rollout.is_gated() && may_wait
-    };
+    let is_fit = |version: &Service| is_current(version, task) && !version.rollout.is_gated();
     matches!(task.slot, Slot::Replica(_))
         && state.controllers_support(PROTOCOL_0_4)
         && !volumes::has_anonymous(state, task)

@@ -109,8 +109,8 @@ fn must_yield(state: &State, key: &ServiceKey, service: &Service) -> bool {
         || state.services_of(&key.stack).any(|(other, _)| dependencies(state, other).any(|one| one == key));
     let is_tied =
         |other: &Service| !other.spec.placement.affinity.is_empty() || !other.spec.placement.anti_affinity.is_empty();
-    service.as_stable().is_some_and(|old| stand_ins::is_in_the_way(state, key, &old))
-        || stand_ins::crowded_out(state, &key.stack).any(|other| is_tied(other) || has_dependent())
+    service.as_stable().is_some_and(|old| stand_ins::is_in_the_way(state, (key, &old), |_| true))
+        || stand_ins::crowded_out(state, &key.stack).any(|(_, other)| is_tied(other) || has_dependent())
 }
 
 fn reachable<'a>(

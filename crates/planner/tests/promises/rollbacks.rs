@@ -982,3 +982,31 @@ fn the_lower_count_of_a_rollback_waits_until_its_version_works() {
     let surplus = cluster.active("app/web").into_iter().filter(|task| task.slot > stack_model::Slot::Replica(1));
     assert_eq!((surplus.count(), outcomes(&cluster)), (2, vec![Succeeded, Succeeded, Failed]));
 }
+
+#[test]
+fn the_surplus_tasks_of_a_failed_release_are_healed_and_yield_to_no_other_service() {
+    let web = |image, count| service(image).replicas(count).reserve_memory(1);
+    let mut cluster = deployed(2, stack("app", [("web", web("web:1", 2))]));
+    let other = service("other").replicas(3).at_most_per_node(1);
+    cluster.deploy(stack("app", [("web", web("web:bad", 1)), ("other", other)]));
+    crate::route_changes::settle_with_broken(&mut cluster, "web");
+    let surplus = |cluster: &Cluster| {
+        cluster.active("app/web").into_iter().find(|task| task.slot == stack_model::Slot::Replica(2)).unwrap()
+    };
+    let host = surplus(&cluster).node;
+    cluster.set_readiness(if host == stack_testkit::cluster::node(1) { 1 } else { 2 }, Readiness::Down);
+    cluster.settle_over_time();
+    let healed = surplus(&cluster);
+    assert!(healed.node != host && healed.status.ready && healed.spec.container.image.reference == "web:1");
+}
+
+#[test]
+fn a_release_of_only_a_lower_count_keeps_the_replicas_that_work() {
+    let version = |count| stack("app", [("web", service("web:1").replicas(count))]);
+    let mut cluster = deployed(1, version(3));
+    let first = cluster.active("app/web").into_iter().find(|task| task.slot == stack_model::Slot::Replica(1)).unwrap();
+    cluster.report_phase(first.id, Phase::Failed, "broken");
+    cluster.deploy(version(1));
+    crate::route_changes::settle_with_broken(&mut cluster, "web");
+    assert_eq!(cluster.active("app/web").iter().filter(|task| task.status.ready).count(), 2);
+}
