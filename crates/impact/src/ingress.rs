@@ -71,7 +71,7 @@ pub fn document(state: &State) -> IngressDocument {
         document.routes.push(ServedRoute {
             service: predecessor.map_or(key, |old| &old.service).clone(),
             users: served.basic_auth.as_ref().and_then(content).map(|users| match predecessor {
-                Some(old) => versions::users_of_predecessor(state, old, route, users),
+                Some(old) => versions::users_of_predecessor(state, (old, route), users, content),
                 None => users,
             }),
             backend_ca: served.options.backend_ca.as_ref().and_then(content),

@@ -4,8 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use stack_impact::restored;
 use stack_model::alert::{AlertKind, Consequence, Severity};
+use stack_model::ingress::IngressRoute;
 use stack_model::release::ReleaseOutcome;
-use stack_model::{ServiceKey, ServiceName, Timestamp};
+use stack_model::{ServiceKey, ServiceName, StackName, Timestamp};
+use stack_planner::ingress::protection::has_login;
 use stack_planner::release::Release;
 use stack_planner::release::rollback::{self, Scope};
 use stack_planner::rollout::verdict;
@@ -100,6 +102,20 @@ pub(super) fn add(state: &State, now: Timestamp, findings: &mut BTreeMap<String,
         let summary = format!("release {revision} of {name} {summary}");
         let mut finding = Finding::new(key.clone(), AlertKind::ReleaseFailed, name.as_str(), summary, hint);
         finding.problem.service = Some(failed);
-        findings.insert(key, finding.of_stack(Some(name)).since(Some(ended_at)).details(release.reason.clone()));
+        let details = release.reason.clone().into_iter().chain(former_logins(state, name));
+        findings.insert(key, finding.of_stack(Some(name)).since(Some(ended_at)).details(details));
     }
+}
+
+/// Unlike users and networks, a login cannot be revoked in part. So it may stay for old tasks, and an operator must know that.
+fn former_logins<'a>(state: &'a State, stack: &'a StackName) -> impl Iterator<Item = String> + 'a {
+    let login = |route: &IngressRoute| (route.basic_auth.is_some(), route.options.forward_auth.clone());
+    let routes =
+        state.ingress.of_stack(stack).flat_map(|(_, routed)| routed.routes.iter().map(move |one| (routed, one)));
+    routes.filter_map(move |(routed, new)| {
+        let in_force = || routed.earlier.iter().find(|one| one.are_in_force)?.for_route(state, stack, new);
+        let old = routed.predecessor(new).map(|old| old.route.clone()).or_else(|| Some(in_force()?.route))?;
+        (has_login(&old) && login(&old) != login(new))
+            .then(|| format!("{} may keep its former login until the new version serves it", new.url()))
+    })
 }

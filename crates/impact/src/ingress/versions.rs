@@ -1,12 +1,14 @@
 //! Pure. Old tasks keep the port, paths and request headers of their version, while a new access rule applies at once. Together these
-//! could grant what neither version does: the login of the guests with the header of the admins.
+//! could grant what neither version does: the login of the guests with the header of the admins. There a revocation applies at once, and
+//! a grant waits for the new tasks.
 
 use stack_model::{Content, StackName};
 use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr};
 
 use stack_model::ingress::{IngressRoute, OlderTasks, ServedRoute, users};
 use stack_planner::State;
-use stack_planner::ingress::earlier::EarlierRoutes;
+use stack_planner::ingress::RoutedService;
 use stack_planner::ingress::handover::Predecessor;
 use stack_planner::ingress::protection::with_lost_rules;
 use stack_planner::ingress::secrets;
@@ -22,10 +24,26 @@ fn hashes(content: Option<&Content>) -> BTreeMap<String, String> {
     content.and_then(|content| users(content).ok()).unwrap_or_default()
 }
 
-fn without_new_users(present: Option<&Content>, former: Option<&Content>) -> Content {
-    let known = hashes(former);
-    let kept = hashes(present).into_iter().filter(|(user, _)| known.contains_key(user));
+/// The users of `passwords` that `other` has too.
+fn common_users(passwords: Option<&Content>, other: Option<&Content>) -> Content {
+    let known = hashes(other);
+    let kept = hashes(passwords).into_iter().filter(|(user, _)| known.contains_key(user));
     Content(kept.flat_map(|(user, hash)| format!("{user}:{hash}\n").into_bytes()).collect())
+}
+
+/// Limits `route` to the networks that both others permit.
+fn allow_common(route: &mut IngressRoute, old: &IngressRoute, new: &IngressRoute) {
+    route.allow.clone_from(if new.allow.is_empty() { &old.allow } else { &new.allow });
+    if new.allow.is_empty() || !new.allows_more_than(old) {
+        return;
+    }
+    route.allow.retain(|own| old.allow.iter().any(|network| network.contains(own)));
+    let narrower = old.allow.iter().filter(|own| new.allow.iter().any(|other| other != *own && other.contains(*own)));
+    route.allow.extend(narrower);
+    if route.allow.is_empty() {
+        // An empty list would permit all, and no client has this address.
+        route.allow.push(IpAddr::from(Ipv4Addr::UNSPECIFIED).into());
+    }
 }
 
 /// What a request reaches in a task. `prefix` is what `strip_path` removes.
@@ -39,13 +57,16 @@ struct Version<'a> {
     older: &'a OlderTasks,
     users: Option<&'a Content>,
     is_in_force: bool,
+    /// Their route is gone, so its address has the rule of a wider one.
+    is_removed: bool,
 }
 
 impl<'a> Version<'a> {
-    fn new(state: &'a State, older: &'a OlderTasks, all: &[&EarlierRoutes]) -> Self {
-        let earlier = all.iter().find(|one| one.tasks == older.tasks);
+    fn new(state: &'a State, older: &'a OlderTasks, routed: &RoutedService) -> Self {
+        let earlier = routed.earlier.iter().find(|one| one.tasks == older.tasks);
         let users = older.route.basic_auth.as_ref().and_then(|name| state.contents.get(earlier?.roots.get(name)?));
-        Self { older, users, is_in_force: earlier.is_some_and(|one| one.are_in_force) }
+        let is_removed = !routed.routes.iter().any(|route| route.has_same_address(&older.route));
+        Self { older, users, is_in_force: earlier.is_some_and(|one| one.are_in_force), is_removed }
     }
 
     /// Whether a route admits other clients than theirs, and would lead them elsewhere than it says.
@@ -56,17 +77,18 @@ impl<'a> Version<'a> {
             new.basic_auth != old.basic_auth
                 || (self.users.is_some() && hashes(served.users.as_ref()).keys().any(|user| !known.contains_key(user)))
         };
-        target(new, served.prefix.as_ref().unwrap_or(&new.path)) != target(old, &old.path)
+        (self.is_removed || target(new, served.prefix.as_ref().unwrap_or(&new.path)) != target(old, &old.path))
             && (new.allows_more_than(old)
                 || asks_other_login(new, old)
                 || (old.basic_auth.is_some() && has_other_users()))
     }
 
-    /// Its users, with the later revocations and passwords of their secret.
+    /// Its users, with later revocations, and with the later passwords of the same secret.
     fn present_users(&self, state: &State, served: &ServedRoute, name: &str) -> Content {
         let external = secrets::newest(state, &served.service.stack, name).and_then(|id| state.contents.get(&id));
         let own = served.users.as_ref().filter(|_| served.route.basic_auth.as_deref() == Some(name));
-        without_new_users(own.or(external).or(self.users), self.users)
+        let users = common_users(own.or(external).or(self.users), self.users);
+        common_users(Some(&users), served.users.as_ref().or(Some(&users)))
     }
 
     /// Its route, as far as the new one is not stricter. `None` if its login is gone.
@@ -78,12 +100,7 @@ impl<'a> Version<'a> {
     ) -> Option<ServedRoute> {
         let (new, old) = (&served.route, &self.older.route);
         let (mut route, rules) = (new.clone().with_transport_of(old), with_lost_rules(old, new));
-        let mut common = new.allow.clone();
-        common.retain(|own| old.allow.iter().any(|network| network.contains(own)));
-        common.extend(
-            old.allow.iter().filter(|own| new.allow.iter().any(|network| network != *own && network.contains(*own))),
-        );
-        route.allow = if common.is_empty() { rules.allow } else { common };
+        allow_common(&mut route, old, new);
         (route.basic_auth, route.strip_path) = (rules.basic_auth, old.strip_path);
         route.options.forward_auth = rules.options.forward_auth;
         route.options.rewrites.clone_from(&old.options.rewrites);
@@ -105,37 +122,48 @@ pub(super) fn separate(
     served: &mut ServedRoute,
     authenticator: &mut impl FnMut(&StackName, &IngressRoute) -> Option<usize>,
 ) {
-    if served.older.is_empty() {
-        return;
-    }
-    let earlier: Vec<_> =
-        state.ingress.services.get(&served.service).into_iter().flat_map(|one| &one.earlier).collect();
+    let Some(routed) = state.ingress.services.get(&served.service).filter(|_| !served.older.is_empty()) else { return };
     let older = served.older.clone();
-    let versions: Vec<_> = older.iter().map(|older| Version::new(state, older, &earlier)).collect();
+    let versions: Vec<_> = older.iter().map(|older| Version::new(state, older, routed)).collect();
     let in_force = versions.iter().find(|version| version.is_in_force && version.is_mixed_with(served));
-    if let Some(former) = in_force.and_then(|version| version.route(state, served, authenticator)) {
-        *served = former;
-    }
-    let mixed: Vec<_> = versions.iter().filter(|version| version.is_mixed_with(served)).collect();
+    let former = in_force.and_then(|version| Some((version.older, version.route(state, served, authenticator)?)));
+    let kept = former.map(|(older, route)| {
+        *served = route;
+        older
+    });
+    let mixed: Vec<_> = versions.iter().filter(|one| Some(one.older) != kept && one.is_mixed_with(served)).collect();
     served.excluded.extend(mixed.into_iter().flat_map(|version| &version.older.tasks));
 }
 
-/// The route for the service that had it before, with its own `forward_auth`. If that is gone, the headers go with the new one.
+/// The route for the service that had it before, with its own login. If that is gone, the headers go with the new one.
 pub(super) fn for_predecessor(state: &State, old: &Predecessor, new: &IngressRoute) -> IngressRoute {
-    let mut served = old.serves(new);
-    if asks_other_login(&served, &old.route) {
-        if login(&state.ingress, &old.service.stack, &old.route).is_some() {
-            served.options.forward_auth.clone_from(&old.route.options.forward_auth);
-        } else {
-            served.options.request_headers.clone_from(&new.options.request_headers);
-        }
+    let (mut served, former) = (old.serves(new), &old.route);
+    if former.is_tcp() != new.is_tcp() {
+        return served;
+    }
+    allow_common(&mut served, former, new);
+    if former.basic_auth.is_some() && new.basic_auth.is_none() && former.options.forward_auth.is_none() {
+        served.options.forward_auth = None;
+    } else if asks_other_login(new, former) && login(&state.ingress, &old.service.stack, former).is_some() {
+        served.options.forward_auth.clone_from(&former.options.forward_auth);
+        served.basic_auth.take_if(|_| new.options.forward_auth.is_none() && former.basic_auth.is_none());
+    } else if asks_other_login(&served, former) {
+        served.options.request_headers.clone_from(&new.options.request_headers);
     }
     served
 }
 
-/// The users that may reach the service that had a route before.
-pub(super) fn users_of_predecessor(state: &State, old: &Predecessor, new: &IngressRoute, present: Content) -> Content {
+/// The users that may reach the service that had a route before. `content` finds a secret of the route's new service.
+pub(super) fn users_of_predecessor(
+    state: &State,
+    (old, new): (&Predecessor, &IngressRoute),
+    present: Content,
+    content: impl Fn(&String) -> Option<Content>,
+) -> Content {
+    if old.route.basic_auth.is_some() && new.basic_auth.is_some() && old.route.basic_auth != new.basic_auth {
+        return common_users(Some(&present), new.basic_auth.as_ref().and_then(content).as_ref());
+    }
     let former = old.users.as_ref().and_then(|id| state.contents.get(id)).filter(|former| **former != present);
     let is_mixed = former.is_some() && target(new, &new.path) != target(&old.route, &old.route.path);
-    if is_mixed { without_new_users(Some(&present), former) } else { present }
+    if is_mixed { common_users(Some(&present), former) } else { present }
 }

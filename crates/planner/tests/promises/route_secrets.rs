@@ -106,7 +106,7 @@ fn deploy_users(cluster: &mut Cluster, (name, port): (&str, u16), secret: &str, 
 #[test]
 fn a_new_user_does_not_reach_the_port_of_the_old_version_and_a_known_one_does() {
     for name in ["web", "site"] {
-        for (secret, expected) in [(STAFF, &["ann"][..]), ("others", &["ann", "bob"])] {
+        for secret in [STAFF, "others"] {
             let mut cluster = Cluster::of_nodes(1);
             deploy_users(&mut cluster, ("web", 81), STAFF, &["ann", "bob"]);
             cluster.settle_over_time();
@@ -116,7 +116,7 @@ fn a_new_user_does_not_reach_the_port_of_the_old_version_and_a_known_one_does() 
             let served = document(&cluster.state).routes.remove(0);
             assert_eq!((served.port_of(task), served.excluded.contains(&task)), (Some(81), false));
             let users = stack_model::ingress::users(&served.users.unwrap()).unwrap();
-            assert_eq!(Vec::from_iter(users.keys()), expected, "{name} {secret}");
+            assert_eq!(Vec::from_iter(users.keys()), ["ann"], "{name} {secret}");
         }
     }
 }
@@ -135,4 +135,56 @@ fn a_renamed_service_keeps_its_login_until_its_successor_serves() {
     settle_with_broken(&mut cluster, "site");
     let route = document(&cluster.state).serving("a.test", "/").unwrap().route.clone();
     assert_eq!((route.port, route.options.forward_auth.unwrap().path.as_str()), (Some(81), "/strict"));
+}
+
+/// The route of `a.test/admin` after a release from one list of routes to another has failed.
+fn after_failure(name: &str, old: Vec<IngressRoute>, new: Vec<IngressRoute>) -> IngressRoute {
+    let version = |name, tag, routes| {
+        let mut spec = site(name, tag, false);
+        let login = service("login").with(|spec| spec.ingress = vec![IngressRoute::new("login.test", 80)]);
+        spec.services.get_mut(&name.parse().unwrap()).unwrap().ingress = routes;
+        spec.services.extend(stack("app", [("login", login)]).services);
+        spec
+    };
+    let mut cluster = protected();
+    cluster.deploy(version("web", "1", old));
+    cluster.settle_over_time();
+    cluster.deploy(version(name, "bad", new));
+    settle_with_broken(&mut cluster, name);
+    let served = document(&cluster.state).serving("a.test", "/admin").unwrap().clone();
+    assert!(cluster.active("app/web").iter().all(|task| !served.excluded.contains(&task.id)));
+    served.route
+}
+
+#[test]
+fn old_tasks_admit_only_the_networks_of_both_versions() {
+    let route = |path: &str, port, network: &str| IngressRoute {
+        path: path.to_owned(),
+        allow: vec![network.parse().unwrap()],
+        ..IngressRoute::new("a.test", port)
+    };
+    let cases = [("192.0.2.0/25", "192.0.2.0/25"), ("192.0.0.0/8", "192.0.2.0/24"), ("10.0.0.0/8", "0.0.0.0/32")];
+    for (name, (new, expected)) in ["web", "site"].into_iter().flat_map(|name| cases.map(|case| (name, case))) {
+        let served = after_failure(name, vec![route("/", 81, "192.0.2.0/24")], vec![route("/", 80, new)]);
+        assert_eq!(served.allow, [expected.parse().unwrap()], "{name} {new}");
+    }
+    for name in ["web", "site"] {
+        let (wide, narrow) = (route("/", 80, "192.0.0.0/8"), route("/admin", 80, "192.0.2.0/24"));
+        assert_eq!(after_failure(name, vec![wide.clone(), narrow.clone()], vec![wide]).allow, narrow.allow, "{name}");
+    }
+}
+
+#[test]
+fn old_tasks_have_only_their_own_kind_of_login() {
+    let password = |port| IngressRoute { basic_auth: Some(STAFF.to_owned()), ..IngressRoute::new("a.test", port) };
+    let forwarded = |port| {
+        let mut route = IngressRoute::new("a.test", port);
+        route.options.forward_auth = Some(ForwardAuth { service: "login".to_owned(), ..ForwardAuth::default() });
+        route
+    };
+    for name in ["web", "site"] {
+        for (old, new) in [(password(81), forwarded(80)), (forwarded(81), password(80))] {
+            assert_eq!(after_failure(name, vec![old.clone()], vec![new]), old, "{name}");
+        }
+    }
 }
