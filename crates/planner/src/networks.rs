@@ -9,7 +9,7 @@ pub mod dns_names;
 pub(crate) mod encryption;
 mod index;
 pub(crate) mod network_document;
-pub(crate) mod ports;
+pub mod ports;
 pub(crate) mod publishing;
 mod quarantine;
 pub(crate) mod standalone;

@@ -309,6 +309,7 @@ pub(crate) fn needs<'a>(
     let stands_in = stand_ins::is_needed(state, (key, service), now, &mut needs);
     let keeps_former_slots =
         slots.len() > desired.len() && former_slots::are_needed(state, (key, service), &desired, now, &mut needs);
+    let yielding = keeps_former_slots.then(|| former_slots::yielding(state, (key, service), now, &mut needs)).flatten();
     for (slot, tasks) in &slots {
         if service.is_idle() && !service.removing {
             rest(state, service, tasks, &mut needs);
@@ -323,7 +324,7 @@ pub(crate) fn needs<'a>(
                 }
                 task.is_adopted_run()
                     || (task.newer && task.is_active() && !is_drained(task))
-                    || (keeps_former_slots && former_slots::has(state, service, task))
+                    || (keeps_former_slots && yielding != Some(*slot) && former_slots::has(state, service, task))
             };
             let leaving: Vec<&Task> = tasks.iter().copied().filter(|task| !stays(task)).collect();
             let is_kept = (stands_in || keeps_former_slots) && leaving.len() < tasks.len();

@@ -14,7 +14,6 @@ use stack_planner::access::{AccessChange, owners};
 use stack_planner::protocol::{self, MinProtocol};
 use stack_planner::release::ReleaseOptions;
 use stack_planner::renames::stood_in_for;
-use stack_planner::rollout::transfers;
 use stack_planner::volumes::reconciliation;
 use stack_planner::volumes::writers::{self, BlockedHandover};
 use stack_planner::{Command, Entry, Service, State, is_current};
@@ -299,7 +298,7 @@ fn stack(state: &State, spec: &StackSpec, contents: &Contents, now: Timestamp) -
     require_on_nodes(state, protocol::for_nodes(spec))?;
     shipping::check(state, spec)?;
     check_cluster_ports(state, spec)?;
-    if let Some(port) = transfers::port_in_use(state, spec) {
+    if let Some(port) = stack_impact::held_ports::port_in_use(state, spec) {
         let message = format!("port {port} is still published by the old tasks of another stack");
         return Err(Failure::new(ErrorCode::Conflict, message)
             .with_hint("publish another port, or let the release of that stack end"));

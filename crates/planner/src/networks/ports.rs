@@ -111,7 +111,8 @@ pub(crate) fn can_start_first(service: &ServiceSpec) -> bool {
 }
 
 /// Whether two services' ports conflict regardless of where their tasks run.
-pub(crate) fn exclude(one: &PublishedPort, other: &PublishedPort) -> bool {
+#[must_use]
+pub fn exclude(one: &PublishedPort, other: &PublishedPort) -> bool {
     let on_single_hosts = one.mode == PublishMode::Host && other.mode == PublishMode::Host;
     one.published == other.published
         && one.protocol == other.protocol

@@ -4,11 +4,15 @@
 use std::collections::BTreeSet;
 
 use stack_model::release::ReleaseOutcome;
-use stack_model::{ServiceKey, ServiceSpec, Slot, Task, Timestamp};
+use stack_model::{Milliseconds, ServiceKey, ServiceSpec, Slot, Task, Timestamp};
 
 use crate::rollout::{self, Needs, stand_ins};
 use crate::schedule::matches_constraints;
 use crate::state::{Service, State};
+use crate::volumes::groups::Member;
+
+/// The plan that uses the room of an ended task usually forgets that task, which ends this wait.
+const PLACEMENT_DELAY: Milliseconds = Milliseconds::from_seconds(10);
 
 /// The definitions of a service back to the last one that is known to work, newest first. Empty if that is the present one.
 fn since_proven<'a>(state: &'a State, key: &ServiceKey) -> Vec<Option<&'a ServiceSpec>> {
@@ -64,9 +68,7 @@ fn is_surplus_for_later(state: &State, service: &Service, task: &Task) -> bool {
     let is_update = service.rollout.stable().is_some() || service.rollout.is_rollback();
     let is_useful = task.status.ready || (is_update && !service.rollout.is_requested_rollback());
     let is_rolling = is_useful && rollout::policy(service).parallelism != 0;
-    // They count for `max_replicas_per_node`.
-    let is_in_the_way = || stand_ins::is_crowded_out(state, &task.service, service) && !service.rollout.has_failed();
-    (service.rollout.is_gated() || service.rollout.has_canaries() || (is_rolling && !is_in_the_way()))
+    (service.rollout.is_gated() || service.rollout.has_canaries() || is_rolling)
         && service.spec.mode.slots().is_some_and(|count| count > 0 && task.slot > Slot::Replica(count))
         && released().is_some_and(|released| released.mode == service.spec.mode)
 }
@@ -83,18 +85,40 @@ pub(crate) fn are_needed(
     if count == 0 || desired.is_empty() {
         return count > 0 && has_lost_all_hosts(state, key, service);
     }
-    let stable = service.as_stable();
-    let old = stable.as_ref().unwrap_or(service);
-    if stand_ins::is_in_the_way(state, (key, old), |other| stand_ins::needs_room((key, service), other)) {
+    // Whatever they hold, surplus replicas would also run beside the new version in an update without a change of the count.
+    let is_surplus = |task: &Task| task.is_active() && is_surplus_for_later(state, service, task);
+    let are_replicas = state.tasks_of(key).filter(|task| matches!(task.slot, Slot::Replica(_))).any(is_surplus);
+    if !are_replicas && is_in_the_way(state, key, service) {
         return false;
     }
     if stand_ins::cannot_start(state, key, service) || service.rollout.is_halted() {
         return true;
     }
-    // Whatever they hold, they would also run beside the new version in an update without a change of the count.
-    let is_surplus = |task: &Task| task.is_active() && is_surplus_for_later(state, service, task);
-    let are_replicas = state.tasks_of(key).filter(|task| matches!(task.slot, Slot::Replica(_))).any(is_surplus);
     let are_several = count > 1 || state.tasks_of(key).any(is_surplus);
-    (are_replicas || stand_ins::may_overlap(state, (key, old, are_several), service))
+    (are_replicas
+        || stand_ins::may_overlap(state, (key, service.as_stable().as_ref().unwrap_or(service), are_several), service))
         && stand_ins::is_unproven(state, (key, service), now, needs)
+}
+
+fn is_in_the_way(state: &State, key: &ServiceKey, service: &Service) -> bool {
+    let is_awaited = |other: &ServiceKey| stand_ins::needs_room((key, service), other);
+    stand_ins::is_in_the_way(state, (key, service.as_stable().as_ref().unwrap_or(service)), is_awaited)
+        // They count for `max_replicas_per_node`.
+        || (service.spec.mode.slots().is_some() && is_awaited(key) && stand_ins::is_crowded_out(state, key, service))
+}
+
+/// The surplus replica that makes room now. The next one waits until that room was offered, because it may be the last that works.
+pub(crate) fn yielding(
+    state: &State,
+    (key, service): Member<'_>,
+    now: Timestamp,
+    needs: &mut Needs<'_>,
+) -> Option<Slot> {
+    let last = Slot::Replica(service.spec.mode.slots().filter(|_| is_in_the_way(state, key, service))?);
+    let surplus = || state.tasks_of(key).filter(move |task| task.slot > last && state.is_up(task.node));
+    let offered =
+        surplus().filter_map(|task| task.ended_at).max().map(|end| end + PLACEMENT_DELAY).filter(|at| *at > now);
+    offered.into_iter().for_each(|at| needs.wake(at));
+    let is_due = offered.is_none() && !surplus().any(|task| !task.is_active() && task.holds_its_node());
+    surplus().filter(|task| is_due && task.is_active()).map(|task| task.slot).max()
 }

@@ -139,7 +139,8 @@ pub fn awaits_promotion(state: &State, key: &ServiceKey, service: &Service) -> b
 }
 
 /// Whether only the stable version could run on any node.
-pub(crate) fn fits_nowhere(state: &State, key: &ServiceKey, service: &Service) -> bool {
+#[must_use]
+pub fn fits_nowhere(state: &State, key: &ServiceKey, service: &Service) -> bool {
     let fits = |version: &Service| schedule::fits_an_empty_node(state, key, version);
     service.rollout.stable().is_some() && !fits(service) && service.as_stable().is_some_and(|stable| fits(&stable))
 }

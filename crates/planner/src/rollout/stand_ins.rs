@@ -29,11 +29,12 @@ pub(crate) fn is_needed(
         return false;
     }
     let old = stable.as_ref().unwrap_or(old);
-    let are_several = old
-        .spec
-        .mode
-        .slots()
-        .map_or_else(|| state.tasks_of(key).filter(|task| task.is_active()).nth(1).is_some(), |slots| slots > 1);
+    // A failed release may have lowered the count.
+    let mut active = state.tasks_of(key).filter(|task| task.is_active());
+    let are_several = match old.spec.mode.slots() {
+        Some(slots) => slots > 1 || active.any(|task| matches!(task.slot, Slot::Replica(2..))),
+        None => active.nth(1).is_some(),
+    };
     let mut is_awaited = |successor: &ServiceKey, new: &Service| {
         cannot_start(state, successor, new)
             || (may_overlap(state, (key, old, are_several), new)
@@ -144,14 +145,15 @@ fn holds_resources(state: &State, key: &ServiceKey, service: &Service) -> bool {
         || holds_exclusively(state, key, service)
 }
 
+const fn is_stored(mount: &Mount) -> bool {
+    !mount.read_only && !matches!(mount.source, MountSource::Tmpfs { .. })
+}
+
 /// Whether its tasks have something that another service cannot get on any host while they run.
 fn holds_exclusively(state: &State, key: &ServiceKey, service: &Service) -> bool {
     let mut networks = service.task_spec.networks.keys().filter_map(|name| state.networks.get(name));
-    let is_stored = |mount: &Mount| !mount.read_only && !matches!(mount.source, MountSource::Tmpfs { .. });
     let has_claim = |spec: &stack_model::TaskSpec| {
-        spec.container.mounts.iter().any(is_stored)
-            || spec.container.network_mode == NetworkMode::Host
-            || volumes::has_local_data(state, spec)
+        spec.container.mounts.iter().any(is_stored) || spec.container.network_mode == NetworkMode::Host
     };
     service.task_spec.with_sidecars().any(has_claim)
         || networks.any(|network| network.fixed.contains_key(key))
@@ -176,11 +178,15 @@ pub(crate) fn may_stay(state: &State, task: &Task) -> bool {
 fn is_replaceable(state: &State, task: &Task) -> bool {
     let Some(service) = state.services.get(&task.service) else { return false };
     let stable = service.as_stable();
+    let is_own = |mount: &Mount| is_stored(mount) || matches!(mount.source, MountSource::Volume { .. });
     let is_fit = |version: &Service| is_current(version, task) && !version.rollout.is_gated();
     matches!(task.slot, Slot::Replica(_))
         && state.controllers_support(PROTOCOL_0_4)
         && !volumes::has_anonymous(state, task)
-        && !task.spec.with_sidecars().any(|spec| volumes::has_local_data(state, spec))
+        && !task
+            .spec
+            .with_sidecars()
+            .any(|spec| volumes::has_local_data(state, spec) && spec.container.mounts.iter().any(is_own))
         && stable.iter().chain([service]).any(is_fit)
 }
 

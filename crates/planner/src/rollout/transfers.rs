@@ -3,11 +3,9 @@
 use std::collections::BTreeSet;
 
 use stack_model::spec::PublishedPort;
-use stack_model::{ServiceKey, ServiceSpec, StackSpec, Task, TaskSpec};
+use stack_model::{ServiceKey, ServiceSpec, Task, TaskSpec};
 
-use crate::networks::ports;
 use crate::partners::{partner, sibling};
-use crate::renames;
 use crate::rollout::{desired_slots, is_current, stable, stand_ins};
 use crate::state::{Service, State};
 
@@ -73,34 +71,6 @@ pub(super) fn is_last_stand_in(state: &State, service: &Service, task: &Task) ->
     let key = &task.service;
     let is_other = |other: &Task| other.id != task.id && other.is_active() && !is_current(service, other);
     recipients(state, key).any(|other| is_ahead(state, (key, service), other)) && !state.tasks_of(key).any(is_other)
-}
-
-/// A port that a stack would take from the old tasks of another, whose release is stuck. That one could not even roll back.
-/// Or from tasks that are newer than a restored backup.
-#[must_use]
-pub fn port_in_use(state: &State, spec: &StackSpec) -> Option<u16> {
-    let is_new = |port: &&PublishedPort| {
-        port.published.is_some()
-            && !state.services_of(&spec.name).any(|(_, own)| own.spec.ports.iter().any(|old| ports::exclude(port, old)))
-    };
-    let wanted: Vec<&PublishedPort> =
-        spec.services.values().flat_map(|service| &service.ports).filter(is_new).collect();
-    wanted.first()?;
-    let stuck = state.services.iter().filter(|(key, service)| {
-        let stands_in = || state.tasks_of(key).any(|task| renames::stood_in_for(state, task).next().is_some());
-        key.stack != spec.name
-            && if service.removing {
-                stands_in()
-            } else {
-                service.rollout.is_frozen() || stable::fits_nowhere(state, key, service)
-            }
-    });
-    let mut served = stuck
-        .flat_map(|(key, _)| state.tasks_of(key))
-        .chain(state.newer_tasks().filter(|task| task.service.stack != spec.name))
-        .filter(|task| task.is_active())
-        .flat_map(|task| &task.spec.ports);
-    served.find(|theirs| wanted.iter().any(|port| ports::exclude(port, theirs)))?.published
 }
 
 /// Whether a task of the stack may be pending because the old tasks stay.

@@ -2,13 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use stack_impact::held_ports::port_in_use;
 use stack_impact::ingress::document;
 use stack_model::ingress::{IngressRoute, RestoredRoutes};
 use stack_model::spec::NetworkAttachment;
 use stack_model::{DesiredState, EndpointState, HostState, NodeId, Phase, Report, StackSpec, Timestamp};
 use stack_planner::apply::recovery::recover_without_controllers;
 use stack_planner::ingress::IngressChange;
-use stack_planner::rollout::transfers::port_in_use;
 use stack_planner::{Command, Entry, apply, assignment, network_document};
 use stack_testkit::cluster::{Cluster, node};
 use stack_testkit::specs::{service, stack};

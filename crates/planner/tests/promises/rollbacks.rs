@@ -957,17 +957,18 @@ fn the_automatic_rollback_of_a_service_undoes_the_lower_count_of_its_release_and
 #[test]
 fn a_reservation_or_a_mount_does_not_end_the_old_tasks_before_a_lower_count_or_a_new_name_works() {
     let tmpfs: MountSource = serde_json::from_str(r#"{"tmpfs": {}}"#).unwrap();
-    let mount = Mount { target: "/d".to_owned(), read_only: false, source: tmpfs };
-    for (name, has_mount) in [("web", false), ("web", true), ("site", false), ("site", true)] {
+    let mounts =
+        [None, Some(Mount { target: "/d".to_owned(), read_only: false, source: tmpfs }), Some(read_only_path())];
+    for (name, mount) in ["web", "site"].into_iter().flat_map(|name| mounts.iter().map(move |mount| (name, mount))) {
         let version = |name, image, count| {
-            let web = service(image).replicas(count).reserve_memory(u64::from(!has_mount));
-            stack("app", [(name, web.with(|spec| spec.container.mounts.extend(has_mount.then(|| mount.clone()))))])
+            let web = service(image).replicas(count).reserve_memory(u64::from(mount.is_none()));
+            stack("app", [(name, web.with(|spec| spec.container.mounts.extend(mount.clone())))])
         };
         let mut cluster = deployed(1, version("web", "web:1", 3));
         cluster.deploy(version(name, "web:2", 1));
         crate::route_changes::settle_with_broken(&mut cluster, name);
         let old = cluster.active("app/web").into_iter().filter(|task| task.spec.container.image.reference == "web:1");
-        assert!(old.count() >= 2, "{name} {has_mount}");
+        assert!(old.count() >= 2, "{name} {mount:?}");
     }
 }
 
@@ -985,7 +986,9 @@ fn the_lower_count_of_a_rollback_waits_until_its_version_works() {
 
 #[test]
 fn the_surplus_tasks_of_a_failed_release_are_healed_and_yield_to_no_other_service() {
-    let web = |image, count| service(image).replicas(count).reserve_memory(1);
+    let web = |image, count| {
+        service(image).replicas(count).reserve_memory(1).with(|spec| spec.container.mounts.push(read_only_path()))
+    };
     let mut cluster = deployed(2, stack("app", [("web", web("web:1", 2))]));
     let other = service("other").replicas(3).at_most_per_node(1);
     cluster.deploy(stack("app", [("web", web("web:bad", 1)), ("other", other)]));
@@ -1009,4 +1012,34 @@ fn a_release_of_only_a_lower_count_keeps_the_replicas_that_work() {
     cluster.deploy(version(1));
     crate::route_changes::settle_with_broken(&mut cluster, "web");
     assert_eq!(cluster.active("app/web").iter().filter(|task| task.status.ready).count(), 2);
+}
+
+fn read_only_path() -> Mount {
+    let source = serde_json::from_str(r#"{"bind": {"path": "/srv/settings"}}"#).unwrap();
+    Mount { target: "/d".to_owned(), read_only: true, source }
+}
+
+#[test]
+fn surplus_tasks_stay_through_a_failed_rename() {
+    let mut cluster = deployed(1, stack("app", [("web", service("web:1").replicas(3))]));
+    for name in ["web", "site"] {
+        cluster.deploy(stack("app", [(name, service("web:bad"))]));
+        crate::route_changes::settle_with_broken(&mut cluster, name);
+    }
+    assert!(cluster.active("app/web").iter().filter(|task| task.status.ready).count() >= 2);
+}
+
+#[test]
+fn only_as_many_surplus_tasks_stop_as_a_dependency_needs_room() {
+    let mut cluster = Cluster::of_nodes(1);
+    let third = cluster.state.nodes.values().next().unwrap().description.memory_bytes * 3 / 10;
+    cluster.deploy(stack("app", [("web", service("web:1").replicas(3).reserve_memory(third))]));
+    cluster.settle_over_time();
+    let needs = Dependency::default();
+    let web =
+        service("web:bad").reserve_memory(third).with(|spec| _ = spec.depends_on.insert(key("app/db").service, needs));
+    cluster.deploy(stack("app", [("web", web), ("db", service("db").reserve_memory(third))]));
+    crate::route_changes::settle_with_broken(&mut cluster, "web");
+    let surplus = cluster.active("app/web").into_iter().filter(|task| task.slot > stack_model::Slot::Replica(1));
+    assert_eq!((surplus.count(), cluster.active("app/db").len()), (1, 1));
 }
