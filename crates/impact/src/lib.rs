@@ -10,6 +10,7 @@ pub mod dns_names;
 pub mod drain_progress;
 pub mod early_redirects;
 pub mod events;
+pub mod handovers;
 pub mod held_ports;
 pub mod host_volumes;
 pub mod ingress;

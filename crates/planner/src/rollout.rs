@@ -309,7 +309,9 @@ pub(crate) fn needs<'a>(
     let stands_in = stand_ins::is_needed(state, (key, service), now, &mut needs);
     let keeps_former_slots =
         slots.len() > desired.len() && former_slots::are_needed(state, (key, service), &desired, now, &mut needs);
-    let yielding = keeps_former_slots.then(|| former_slots::yielding(state, (key, service), now, &mut needs)).flatten();
+    let yielding = (stands_in || keeps_former_slots)
+        .then(|| former_slots::yielding(state, (key, service), now, &mut needs))
+        .flatten();
     for (slot, tasks) in &slots {
         if service.is_idle() && !service.removing {
             rest(state, service, tasks, &mut needs);
@@ -320,7 +322,7 @@ pub(crate) fn needs<'a>(
                 |task: &Task| state.nodes.get(&task.node).is_none_or(|node| node.availability == Availability::Drain);
             let stays = |task: &Task| {
                 if service.removing {
-                    return stands_in && stand_ins::may_stay(state, task);
+                    return stands_in && yielding != Some(*slot) && stand_ins::may_stay(state, task);
                 }
                 task.is_adopted_run()
                     || (task.newer && task.is_active() && !is_drained(task))

@@ -303,6 +303,7 @@ pub async fn scale(
     let written: WrittenWithWarnings =
         client.call(routes::SCALE, &[], None::<&()>, Some(&request), timeouts.quick()).await?;
     written.data_warnings.iter().for_each(|warning| output::data_warning(warning));
+    written.warnings.iter().for_each(|warning| output::warning(warning));
     if !written.changed {
         output::progress("nothing to change");
     }

@@ -55,6 +55,12 @@ impl RouteReport {
                 .chain(warnings(&self.routes, &view.routes, output::now()))
                 .for_each(|warning| output::warning(&warning));
             self.warn_of_shadowed(client, &view.routes).await;
+            let is_open = |address: &&String| !closed_addresses(&view).any(|(_, closed)| closed == *address);
+            for address in self.closed.iter().filter(is_open) {
+                output::warning(&format!(
+                    "{address} was closed since a restore. It is open with the access rules of this release, also on the old tasks"
+                ));
+            }
         }
     }
 

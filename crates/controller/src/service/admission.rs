@@ -5,6 +5,7 @@ use std::cell::LazyCell;
 
 use stack_api::ErrorCode;
 use stack_impact::copy_conflicts;
+use stack_impact::handovers::{self, BlockedHandover};
 use stack_model::access::ObjectKind;
 use stack_model::node::{PROTOCOL_0_2, PROTOCOL_0_3, PROTOCOL_0_4};
 use stack_model::release::ReleaseKind;
@@ -15,7 +16,6 @@ use stack_planner::protocol::{self, MinProtocol};
 use stack_planner::release::ReleaseOptions;
 use stack_planner::renames::stood_in_for;
 use stack_planner::volumes::reconciliation;
-use stack_planner::volumes::writers::{self, BlockedHandover};
 use stack_planner::{Command, Entry, Service, State, is_current};
 
 use super::{Failure, awaited_hosts, ingress_checks, route_changes, shipping, volumes};
@@ -241,7 +241,7 @@ fn check_handovers(state: &State, command: &Command) -> Result<(), Failure> {
     if let Some(conflict) = copy_conflicts::find(state, &after, &spec.name) {
         return Err(Failure::new(ErrorCode::Conflict, conflict.message).with_hint(conflict.hint));
     }
-    let blocked = writers::blocked_handover(&after, &spec.name).filter(|_| !all_stay);
+    let blocked = handovers::blocked_handover(&after, &spec.name).filter(|_| !all_stay);
     let Some(BlockedHandover { task, successor, reason }) = blocked else { return Ok(()) };
     let message = format!("this would stop {}, and {successor} could not start: {reason}", task.service);
     let hint = format!("resolve that first, or accept the downtime: `stack stop {}`, then deploy again", task.service);

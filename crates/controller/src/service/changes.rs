@@ -222,6 +222,7 @@ pub async fn scale(context: &Context, body: ScaleRequest) -> Result<WrittenWithW
     let written = context.write(Command::Scale { replicas: body.replicas.clone() }).await?;
     let mut response = releases::with_interrupted_jobs(context, &before, stacks(body.replicas.keys()), written).await;
     response.data_warnings.extend(data_warnings::of_scaling(&before, &body.replicas));
+    response.warnings.extend(stack_impact::handovers::of_scaling(&before, &body.replicas));
     Ok(response)
 }
 

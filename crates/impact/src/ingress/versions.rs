@@ -99,18 +99,24 @@ impl<'a> Version<'a> {
         authenticator: &mut impl FnMut(&StackName, &IngressRoute) -> Option<usize>,
     ) -> Option<ServedRoute> {
         let (new, old) = (&served.route, &self.older.route);
-        let (mut route, rules) = (new.clone().with_transport_of(old), with_lost_rules(old, new));
+        let (mut route, rules) = (new.clone(), with_lost_rules(old, new));
         allow_common(&mut route, old, new);
-        (route.basic_auth, route.strip_path) = (rules.basic_auth, old.strip_path);
-        route.options.forward_auth = rules.options.forward_auth;
-        route.options.rewrites.clone_from(&old.options.rewrites);
-        route.options.request_headers.clone_from(&old.options.request_headers);
+        (route.basic_auth, route.options.forward_auth) = (rules.basic_auth, rules.options.forward_auth);
         let users = match &old.basic_auth {
             Some(name) => Some(self.present_users(state, served, name)),
             None => served.users.clone().filter(|_| route.basic_auth.is_some()),
         };
         let has_login = route.options.forward_auth.is_some();
         let authenticator = if has_login { Some(authenticator(&served.service.stack, &route)?) } else { None };
+        // Clients that both versions admit may reach either. Those of the former login must not get the new target.
+        if (route.basic_auth.is_some(), &route.options.forward_auth)
+            == (new.basic_auth.is_some(), &new.options.forward_auth)
+        {
+            return Some(ServedRoute { route, users, authenticator, ..served.clone() });
+        }
+        let mut route = IngressRoute { strip_path: old.strip_path, ..route.with_transport_of(old) };
+        route.options.rewrites.clone_from(&old.options.rewrites);
+        route.options.request_headers.clone_from(&old.options.request_headers);
         let (prefix, backend_ca) = (Some(old.path.clone()), self.older.backend_ca.clone());
         Some(ServedRoute { route, users, authenticator, prefix, backend_ca, ..served.clone() })
     }

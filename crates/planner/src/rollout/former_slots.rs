@@ -107,14 +107,18 @@ fn is_in_the_way(state: &State, key: &ServiceKey, service: &Service) -> bool {
         || (service.spec.mode.slots().is_some() && is_awaited(key) && stand_ins::is_crowded_out(state, key, service))
 }
 
-/// The surplus replica that makes room now. The next one waits until that room was offered, because it may be the last that works.
+/// The surplus or renamed replica that makes room now. The next one waits until that room was offered, because it may be the last that works.
 pub(crate) fn yielding(
     state: &State,
     (key, service): Member<'_>,
     now: Timestamp,
     needs: &mut Needs<'_>,
 ) -> Option<Slot> {
-    let last = Slot::Replica(service.spec.mode.slots().filter(|_| is_in_the_way(state, key, service))?);
+    let count = service.spec.mode.slots()?;
+    let last = match service.removing {
+        true => stand_ins::blocks_successor(state, (key, service)).then_some(Slot::Replica(0))?,
+        false => is_in_the_way(state, key, service).then_some(Slot::Replica(count))?,
+    };
     let surplus = || state.tasks_of(key).filter(move |task| task.slot > last && state.is_up(task.node));
     let offered =
         surplus().filter_map(|task| task.ended_at).max().map(|end| end + PLACEMENT_DELAY).filter(|at| *at > now);

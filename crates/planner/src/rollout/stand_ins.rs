@@ -12,7 +12,7 @@ use crate::volumes::groups::Member;
 use crate::volumes::{location, writers};
 use crate::{renames, volumes};
 
-/// Whether a removed service serves for its successor, and is not in the way of that or of its dependencies.
+/// Whether a removed service serves for its successor.
 pub(crate) fn is_needed(
     state: &State,
     (key, old): (&ServiceKey, &Service),
@@ -20,14 +20,11 @@ pub(crate) fn is_needed(
     needs: &mut Needs<'_>,
 ) -> bool {
     let successors = renames::successors(state, key, old);
-    let stable = successors.first().and_then(|_| old.as_stable());
-    let is_awaited = |other: &ServiceKey| successors.iter().any(|new| needs_room(*new, other));
-    // Its tasks may have either version.
-    if successors.is_empty()
-        || stable.iter().chain([old]).any(|version| is_in_the_way(state, (key, version), is_awaited))
-    {
+    // Replicas make room one at a time.
+    if successors.is_empty() || (old.spec.mode.slots().is_none() && blocks_successor(state, (key, old))) {
         return false;
     }
+    let stable = old.as_stable();
     let old = stable.as_ref().unwrap_or(old);
     // A failed release may have lowered the count.
     let mut active = state.tasks_of(key).filter(|task| task.is_active());
@@ -41,6 +38,13 @@ pub(crate) fn is_needed(
                 && (new.rollout.has_canaries() || is_unproven(state, (successor, new), now, needs)))
     };
     successors.into_iter().any(|(key, new)| !desired_slots(state, key, new).is_empty() && is_awaited(key, new))
+}
+
+pub(super) fn blocks_successor(state: &State, (key, old): Member<'_>) -> bool {
+    let successors = renames::successors(state, key, old);
+    let is_awaited = |other: &ServiceKey| successors.iter().any(|new| needs_room(*new, other));
+    // Its tasks may have either version.
+    old.as_stable().iter().chain([old]).any(|version| is_in_the_way(state, (key, version), is_awaited))
 }
 
 /// Whether the end of the old tasks would not let the new version start.

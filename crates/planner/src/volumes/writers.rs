@@ -3,7 +3,7 @@
 use std::mem::discriminant;
 
 use stack_model::node::PROTOCOL_0_4;
-use stack_model::{Availability, DesiredState, Node, NodeId, Phase, ServiceKey, Slot, StackName, Task, TaskSpec};
+use stack_model::{Availability, DesiredState, Node, NodeId, Phase, ServiceKey, Slot, Task, TaskSpec};
 
 use super::groups::Member;
 use super::location::{self, Hold};
@@ -113,47 +113,14 @@ pub(crate) fn has_begun_handover(state: &State, (key, service): Member<'_>, slot
     !state.tasks_in(key, slot).any(Task::is_active) && state.tasks_on(node).any(has_yielded)
 }
 
-fn shares_storage(task: &Task, spec: &TaskSpec, slot: Slot) -> bool {
+#[must_use]
+pub fn shares_storage(task: &Task, spec: &TaskSpec, slot: Slot) -> bool {
     accesses(spec, slot).any(|new| accesses(&task.spec, task.slot).any(|old| old.overlaps(&new)))
 }
 
-/// A working task that ends with its service or its mode, while the service that takes over its storage cannot start.
-#[derive(Debug)]
-pub struct BlockedHandover<'a> {
-    pub task: &'a Task,
-    pub successor: &'a ServiceKey,
-    pub reason: String,
-}
-
-/// Looks at the state right after a deploy. Unlike an update, a removal does not wait until a successor can be placed.
-#[must_use]
-pub fn blocked_handover<'a>(state: &'a State, stack: &'a StackName) -> Option<BlockedHandover<'a>> {
-    let leaving = state.services_of(stack).flat_map(|(key, service)| {
-        let ends = move |task: &&Task| {
-            service.removing || service.spec.mode.slots().is_none() != matches!(task.slot, Slot::Node(_))
-        };
-        state.tasks_of(key).filter(ends).filter(move |_| !service.is_sidecar() && !service.spec.mode.is_job())
-    });
-    leaving.filter(|task| task.is_active() && task.status.ready && state.is_up(task.node)).find_map(|task| {
-        state.services_of(stack).find_map(|(successor, service)| {
-            let slot = match (service.spec.mode.slots(), task.slot) {
-                (None, _) => Slot::Node(task.node),
-                (Some(replicas), Slot::Replica(number)) if number <= replicas => task.slot,
-                (Some(1..), Slot::Node(_)) => Slot::Replica(1),
-                (Some(_), _) => return None,
-            };
-            let starts = !(service.removing || service.is_idle() || service.is_sidecar() || service.spec.mode.is_job());
-            let takes_over = starts
-                && !state.tasks_in(successor, slot).any(Task::is_active)
-                && shares_storage(task, &service.task_spec, slot);
-            let reason = takes_over.then(|| obstacle(state, (successor, service), slot))??;
-            Some(BlockedHandover { task, successor, reason })
-        })
-    })
-}
-
 /// What keeps a slot from its data until a user acts.
-pub(crate) fn obstacle(state: &State, (key, service): Member<'_>, slot: Slot) -> Option<String> {
+#[must_use]
+pub fn obstacle(state: &State, (key, service): Member<'_>, slot: Slot) -> Option<String> {
     let matches = |node: &Node| schedule::matches_constraints(node, &service.spec);
     let problem = |node: &NodeId| {
         let node = state.nodes.get(node)?;

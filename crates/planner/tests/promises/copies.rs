@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use stack_impact::drain_progress;
+use stack_impact::handovers::blocked_handover;
 use stack_impact::removal;
 use stack_model::inventory::{AnonymousMount, AnonymousVolume, Inventory, VolumeIdentity};
 use stack_model::spec::{FailureAction, UpdateOrder, VolumeSpec};
@@ -10,7 +11,7 @@ use stack_model::{Availability, HostState, Phase, Readiness, Report, Slot, Stack
 use stack_planner::Command;
 use stack_planner::plan::volume_steps::{VolumeStep, steps};
 use stack_planner::volumes::moves::{Transfer, VolumeChange};
-use stack_planner::volumes::{CopyState, KeptReason, carrying, copies, writers};
+use stack_planner::volumes::{CopyState, KeptReason, carrying, copies};
 use stack_testkit::cluster::{Cluster, node};
 use stack_testkit::specs::{Service, key, service, stack, stack_name};
 
@@ -680,7 +681,7 @@ fn a_rename_is_blocked_only_if_its_data_is_on_a_node_that_takes_no_task() {
         cluster.set_availability(number_of(&cluster, "shop/db"), availability);
         cluster.settle_over_time();
         cluster.deploy(shop([(name, mounting("db:2", &[volume]))]));
-        assert_eq!(writers::blocked_handover(&cluster.state, &stack_name("shop")).is_some(), is_blocked);
+        assert_eq!(blocked_handover(&cluster.state, &stack_name("shop")).is_some(), is_blocked);
         cluster.settle_over_time();
         assert_eq!(cluster.ready(&format!("shop/{name}")) == 0, is_blocked);
     }
@@ -728,7 +729,7 @@ fn a_merge_of_services_is_blocked_while_their_volumes_are_apart() {
     let mut cluster = deployed(shop([("a", mounting("a", &["x"])), ("b", mounting("b", &["y"]))]));
     assert_ne!(number_of(&cluster, "shop/a"), number_of(&cluster, "shop/b"));
     cluster.deploy(shop([("both", mounting("a", &["x", "y"]))]));
-    let reason = writers::blocked_handover(&cluster.state, &stack_name("shop")).expect("blocked").reason;
+    let reason = blocked_handover(&cluster.state, &stack_name("shop")).expect("blocked").reason;
     assert!(reason.contains("stack volume move"), "{reason}");
 }
 
@@ -738,7 +739,7 @@ fn a_rename_is_blocked_if_the_successor_does_not_fit_beside_its_data() {
     for (bytes, is_blocked) in [(all, false), (all + 1, true)] {
         let mut cluster = deployed(shop([("db", mounting("db", &["x"]).reserve_memory(all))]));
         cluster.deploy(shop([("database", mounting("db", &["x"]).reserve_memory(bytes))]));
-        assert_eq!(writers::blocked_handover(&cluster.state, &stack_name("shop")).is_some(), is_blocked);
+        assert_eq!(blocked_handover(&cluster.state, &stack_name("shop")).is_some(), is_blocked);
         cluster.settle_over_time();
         assert_eq!(cluster.ready("shop/database") == 0, is_blocked);
     }

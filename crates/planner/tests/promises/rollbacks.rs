@@ -1043,3 +1043,20 @@ fn only_as_many_surplus_tasks_stop_as_a_dependency_needs_room() {
     let surplus = cluster.active("app/web").into_iter().filter(|task| task.slot > stack_model::Slot::Replica(1));
     assert_eq!((surplus.count(), cluster.active("app/db").len()), (1, 1));
 }
+
+#[test]
+fn a_rename_on_full_hosts_stops_only_the_replicas_that_it_needs_room_for() {
+    let mut cluster = Cluster::of_nodes(1);
+    let third = cluster.state.nodes.values().next().unwrap().description.memory_bytes * 3 / 10;
+    cluster.deploy(stack("app", [("web", service("web:1").replicas(3).reserve_memory(third))]));
+    cluster.settle_over_time();
+    let mut good = cluster.clone();
+    good.deploy(stack("app", [("site", service("web:2").replicas(3).reserve_memory(third))]));
+    assert_eq!((running(&mut good).len(), good.active("app/site").len()), (0, 3));
+
+    cluster.deploy(stack("app", [("site", service("web:bad").reserve_memory(third))]));
+    crate::route_changes::settle_with_broken(&mut cluster, "site");
+    assert_eq!(cluster.active("app/web").len(), 2);
+    let warnings = stack_impact::handovers::of_scaling(&cluster.state, &[(key("app/site"), 0)].into());
+    assert!(warnings.first().unwrap().starts_with("this also ends app/web,"), "{warnings:?}");
+}

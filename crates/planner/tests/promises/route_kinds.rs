@@ -372,7 +372,7 @@ fn a_wider_rule_never_leads_to_the_port_path_or_headers_of_the_old_version() {
             set_role(route, "admin");
         });
         let mut cluster = deployed(1, old);
-        let (before, task) = (document(&cluster.state).routes[0].route.clone(), cluster.active("app/a")[0].id);
+        let task = cluster.active("app/a")[0].id;
         cluster.deploy(site(2, |route| {
             route.allow.clone_from(&wide);
             set_role(route, "admin");
@@ -381,7 +381,8 @@ fn a_wider_rule_never_leads_to_the_port_path_or_headers_of_the_old_version() {
         let mut failed = cluster.clone();
         settle_with_broken(&mut failed, "a");
         for served in [&cluster, &failed].map(|one| document(&one.state).routes.remove(0)) {
-            assert_eq!((&served.route, served.excluded.len()), (&before, 0));
+            let canary = IngressRoute { allow: narrow.clone(), ..cluster.service("app/a").spec.ingress[0].clone() };
+            assert_eq!((&served.route, served.excluded.len()), (&canary, 0));
         }
         cluster.decide();
         cluster.follow_assignments();

@@ -3,12 +3,13 @@
 use proptest::prelude::*;
 use proptest::sample::select;
 use stack_impact::copy_conflicts;
+use stack_impact::handovers::blocked_handover;
 use stack_model::lifecycle::Dependency;
 use stack_model::spec::VolumeSpec;
 use stack_model::{Readiness, StackSpec};
 use stack_planner::Command;
 use stack_planner::volumes::moves::{GroupMove, Transfer, VolumeChange};
-use stack_planner::volumes::{carrying, copies, inventory, writers};
+use stack_planner::volumes::{carrying, copies, inventory};
 use stack_testkit::cluster::{Cluster, node};
 use stack_testkit::specs::key;
 
@@ -253,7 +254,7 @@ fn a_rename_does_not_take_a_service_from_its_copy_to_another_host() {
     for (image, host) in [("a", "node-2"), ("a", "node-3"), ("shop-c", "node-3")] {
         let mut cluster = deployed(shop([("a", on("a", "node-1")), ("b", on("b", "node-2"))]));
         cluster.deploy(shop([("c", on(image, host)), ("b", on("b", "node-2"))]));
-        assert!(writers::blocked_handover(&cluster.state, &key("shop/a").stack).is_some());
+        assert!(blocked_handover(&cluster.state, &key("shop/a").stack).is_some());
         cluster.settle_over_time();
         assert!(cluster.active("shop/c").is_empty());
     }

@@ -4,10 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::prelude::*;
 use stack_impact::copy_conflicts;
+use stack_impact::handovers::blocked_handover;
 use stack_model::{Availability, NodeId, Readiness, Slot, StackSpec, Task};
 use stack_planner::Command;
 use stack_planner::volumes::moves::{Transfer, VolumeChange};
-use stack_planner::volumes::{apart, carrying, copies, writers};
+use stack_planner::volumes::{apart, carrying, copies};
 use stack_testkit::cluster::node;
 
 use crate::disks::{Hosts, mounts};
@@ -87,7 +88,7 @@ impl Operator {
     fn deploy(&mut self, file: File) {
         let (mut after, stack) = (self.hosts.cluster.clone(), file.spec().name);
         after.deploy(file.spec());
-        if writers::blocked_handover(&after.state, &stack).is_none()
+        if blocked_handover(&after.state, &stack).is_none()
             && copy_conflicts::find(&self.hosts.cluster.state, &after.state, &stack).is_none()
         {
             self.hosts.cluster = after;
