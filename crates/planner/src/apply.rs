@@ -69,7 +69,7 @@ pub fn apply(state: &mut State, entry: Entry, command: Command) -> Result<Applie
         stable::track(&before, state);
         crate::apply::sidecar_tracking::track(&before, state);
         networks::track(&before, state);
-        confirmed.iter().for_each(|stack| state.ingress.confirm(stack));
+        crate::ingress::restore::reopen(state, confirmed);
         crate::ingress::track(&before, state);
         announce(&before, state);
         stamps::record(&before, state);

@@ -55,11 +55,12 @@ impl RouteReport {
                 .chain(warnings(&self.routes, &view.routes, output::now()))
                 .for_each(|warning| output::warning(&warning));
             self.warn_of_shadowed(client, &view.routes).await;
-            let is_open = |address: &&String| !closed_addresses(&view).any(|(_, closed)| closed == *address);
-            for address in self.closed.iter().filter(is_open) {
-                output::warning(&format!(
-                    "{address} was closed since a restore. It is open with the access rules of this release, also on the old tasks"
-                ));
+            for address in &self.closed {
+                output::warning(&if closed_addresses(&view).any(|(_, closed)| closed == address) {
+                    stays_closed(address)
+                } else {
+                    format!("{address} was closed since a restore, and is open with the access rules of this release")
+                });
             }
         }
     }
@@ -116,7 +117,7 @@ impl RouteReport {
                 views.iter().find(|view| view.route == *route).map(|view| (&view.service, route))
             });
             if closed_addresses(&view).any(|(_, closed)| closed == address) {
-                output::warning(&format!("{address} stays closed since a restore, until the whole stack is deployed"));
+                output::warning(&stays_closed(address));
             } else if new.is_some() && old == new {
                 output::warning(&format!(
                     "{address} is open again, and its route is that of the backup: check its access rules, passwords and maintenance"
@@ -141,6 +142,12 @@ impl RouteReport {
         self.stale_proxies.iter().filter(|_| view.routes.is_empty()).for_each(|warning| output::warning(warning));
         Ok(())
     }
+}
+
+fn stays_closed(address: &str) -> String {
+    format!(
+        "{address} stays closed since a restore, until a deploy of the whole stack has replaced the old tasks or protects it"
+    )
 }
 
 fn unserved(view: &RouteView) -> Option<String> {

@@ -4,12 +4,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use stack_model::StackName;
-use stack_model::ingress::{IngressRoute, RestoredRoutes};
+use stack_model::ingress::{IngressRoute, RestoredRoutes, serving_route};
 use stack_model::release::ReleaseKind;
 
 use super::Ingress;
+use super::protection::is_protected;
 use crate::command::Command;
 use crate::state::State;
+use crate::volumes::reconciliation::is_same_spec;
 
 impl State {
     /// The stacks of which a restore has left nothing but closed addresses.
@@ -47,14 +49,34 @@ impl Ingress {
         let distrusted = std::mem::take(&mut restored.distrusted);
         Arc::make_mut(&mut self.settings).trusted_proxies.retain(|network| !distrusted.contains(network));
     }
+}
 
-    pub(crate) fn confirm(&mut self, stack: &StackName) {
-        if let Some(restored) = self.restored.as_mut().map(Arc::make_mut) {
-            restored.closed.remove(stack);
-            restored.confirmed.insert(stack.clone());
-        }
-        self.restored.take_if(|restored| restored.closed.is_empty());
+/// Runs after each entry. Opens the addresses of the stacks that were deployed or removed, which `confirmed` is one more of.
+pub(crate) fn reopen(state: &mut State, confirmed: Option<StackName>) {
+    let has_work = |found: &&Arc<RestoredRoutes>| {
+        confirmed.is_some() || found.confirmed.iter().any(|stack| found.closed.contains_key(stack))
+    };
+    let Some(mut restored) = state.ingress.restored.as_ref().filter(has_work).cloned() else { return };
+    let found = Arc::make_mut(&mut restored);
+    found.confirmed.extend(confirmed);
+    for stack in &found.confirmed {
+        let mut kept = found.closed.remove(stack).unwrap_or_default();
+        kept.retain(|address| found.is_compared && would_expose(state, stack, address));
+        found.closed.extend((!kept.is_empty()).then(|| (stack.clone(), kept)));
     }
+    state.ingress.restored = Some(restored).filter(|restored| !restored.closed.is_empty());
+}
+
+/// Whether an address has no access rule, and leads to tasks of another version. Those may rely on a rule that the backup lacks.
+fn would_expose(state: &State, stack: &StackName, address: &str) -> bool {
+    let (host, path) = address.split_at(address.find('/').unwrap_or(0));
+    let services = || state.services_of(stack).filter(|(_, service)| !service.removing);
+    let routes: Vec<_> = services().flat_map(|(_, service)| &service.spec.ingress).collect();
+    let open =
+        serving_route(routes.into_iter(), host, path).filter(|route| route.port.is_some() && !is_protected(route));
+    services().filter(|(_, one)| open.is_some_and(|route| one.spec.ingress.contains(route))).any(|(key, service)| {
+        state.tasks_of(key).any(|task| task.is_active() && !is_same_spec(&task.spec, &service.task_spec))
+    })
 }
 
 /// The stack for which a command states all routes.

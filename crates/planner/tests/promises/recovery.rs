@@ -144,6 +144,31 @@ fn a_closed_route_reopens_without_the_service_of_the_backup() {
 }
 
 #[test]
+fn a_closed_path_without_a_rule_opens_only_when_the_old_tasks_are_gone() {
+    let site = IngressRoute::new("a.test", 80);
+    let admin = IngressRoute { path: "/admin".to_owned(), allow: vec!["10.0.0.0/8".parse().unwrap()], ..site.clone() };
+    let file = |image, has_rule: bool| {
+        let routes = [site.clone()].into_iter().chain(has_rule.then(|| admin.clone())).collect();
+        stack("app", [("web", service(image).replicas(2).with(|spec| spec.ingress = routes))])
+    };
+    for (image, has_rule, waits) in
+        [("web:3", false, true), ("web:1", false, true), ("web:3", true, false), ("web:2", false, false)]
+    {
+        let mut cluster = restored(&file("web:1", false), &file("web:2", true), [1, 2]);
+        let (name, since) = (file(image, false).name, cluster.state.ingress.restored.as_ref().unwrap().since);
+        let closed = [(name.clone(), ["a.test/admin".to_owned()].into())].into();
+        let found = RestoredRoutes { since, closed, is_compared: true, ..RestoredRoutes::default() };
+        cluster.must(Command::ChangeIngress { change: IngressChange::Close(found) });
+        cluster.deploy(file(image, has_rule));
+        cluster.decide();
+        assert_eq!(cluster.state.ingress.closed(&name).count(), usize::from(waits), "{image}, {has_rule}");
+        let generation = cluster.state.ingress.generation;
+        cluster.settle_over_time();
+        assert!(cluster.state.ingress.restored.is_none() && (!waits || cluster.state.ingress.generation > generation));
+    }
+}
+
+#[test]
 fn a_service_whose_name_is_an_alias_of_its_successor_comes_back_stopped() {
     let attachment = NetworkAttachment { aliases: vec!["web".to_owned()], ..NetworkAttachment::default() };
     let site = service("web:2").with(|spec| spec.networks = [("default".to_owned(), attachment)].into());
