@@ -1,18 +1,23 @@
 //! `stack node`.
 
+use std::time::{Duration, Instant};
+
 use stack_api::bodies::{RemoveNodeQuery, UpdateNodeRequest};
 use stack_api::changes::SetRoleRequest;
-use stack_api::routes;
-use stack_api::views::{NodeView, RemovedNodeView, TokensView, VolumeView, Written};
+use stack_api::views::{MemberView, NodeView, RemovedNodeView, TokensView, VolumeView, Written};
+use stack_api::{Client, routes};
 use stack_model::{Availability, NodeRole, Readiness};
 
 use crate::arguments::NodeCommand;
 use crate::commands::names::suggest_node;
 use crate::commands::node_drain;
+use crate::commands::volume_data::POLL_INTERVAL;
 use crate::failure::{ExitCode, Failure};
 use crate::output;
 use crate::remote::{self, Task};
 use crate::request::{QUICK, Session, find_node};
+
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub async fn run(session: &Session, command: NodeCommand) -> Result<ExitCode, Failure> {
     let client = session.client()?;
@@ -122,7 +127,9 @@ pub async fn run(session: &Session, command: NodeCommand) -> Result<ExitCode, Fa
             let mut arguments: Vec<String> = advertise.iter().map(|address| format!("--advertise={address}")).collect();
             arguments.extend(tokens.controllers.iter().map(ToString::to_string));
             let token = role.of(&tokens).to_owned();
-            remote::set_up(&host, from, &Task::Join { token, arguments })?;
+            arguments.push("--format=json".to_owned());
+            let printed = remote::set_up(&host, from, &Task::Join { token, arguments })?;
+            wait_until_ready(&client, &host.host, &printed).await?;
             output::progress(&format!("{} is a {} of the cluster", host.host, role.as_str()));
         }
         NodeCommand::Label { node, labels } => {
@@ -142,14 +149,34 @@ pub async fn run(session: &Session, command: NodeCommand) -> Result<ExitCode, Fa
     Ok(ExitCode::Done)
 }
 
-async fn update(client: &stack_api::Client, node: &str, request: &UpdateNodeRequest) -> Result<NodeView, Failure> {
+/// A new member counts as down until the leader has recorded its first heartbeat. `member` is the output of its `cluster join`.
+async fn wait_until_ready(client: &Client, host: &str, member: &str) -> Result<(), Failure> {
+    let member: MemberView = serde_json::from_str(member)
+        .map_err(|error| Failure::new(ExitCode::Failed, format!("{host} returned an invalid response: {error}")))?;
+    let deadline = Instant::now() + READY_TIMEOUT;
+    while Instant::now() < deadline {
+        let nodes: Vec<NodeView> = match client.invoke(routes::NODES, &[], QUICK).await {
+            Err(error) if error.is_transient() => Vec::new(),
+            nodes => nodes?,
+        };
+        if nodes.iter().any(|node| node.id == member.node && node.readiness == Readiness::Ready) {
+            return Ok(());
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    let message = format!("{host} has joined, but is not ready after {} s", READY_TIMEOUT.as_secs());
+    Err(Failure::new(ExitCode::NotConverged, message)
+        .with_hint("`stack doctor` on that host shows what it cannot reach"))
+}
+
+async fn update(client: &Client, node: &str, request: &UpdateNodeRequest) -> Result<NodeView, Failure> {
     match client.call(routes::UPDATE_NODE, &[node], None::<&()>, Some(request), QUICK).await {
         Ok(view) => Ok(view),
         Err(error) => Err(suggest_node(client, error.into(), node).await),
     }
 }
 
-async fn set_role(client: &stack_api::Client, node: &str, role: NodeRole) -> Result<(), Failure> {
+async fn set_role(client: &Client, node: &str, role: NodeRole) -> Result<(), Failure> {
     let request = SetRoleRequest { role };
     match client.call(routes::SET_ROLE, &[node], None::<&()>, Some(&request), QUICK).await {
         Ok(Written { changed: true, .. }) => output::progress(&format!("{node} is becoming a {}", role.as_str())),
