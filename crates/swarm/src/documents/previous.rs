@@ -1,5 +1,6 @@
 //! Pure. A service's previous specification, and rolling back to it.
 
+use stack_model::ingress::IngressRoute;
 use stack_model::spec::{NetworkSpec, ServiceSpec, VolumeSpec};
 use stack_model::{ServiceKey, SharedFile, StackSpec, TaskSpec};
 use stack_planner::{Service, State};
@@ -52,6 +53,10 @@ pub fn restore_references(
         let external = || NetworkSpec { name: Some(name.clone()), external: true, ..NetworkSpec::default() };
         let own = versions.clone().find_map(|earlier| earlier.networks.get(name)).filter(|one| !one.external);
         stack.networks.entry(name.clone()).or_insert_with(|| own.cloned().unwrap_or_else(external));
+    }
+    for key in spec.ingress.iter().flat_map(IngressRoute::secrets) {
+        let Some(secret) = versions.clone().find_map(|earlier| earlier.secrets.get(key)) else { continue };
+        stack.secrets.entry(key.clone()).or_insert_with(|| secret.clone());
     }
     for file in &task.files {
         let external = || SharedFile {

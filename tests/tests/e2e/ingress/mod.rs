@@ -362,6 +362,13 @@ fn an_abort_and_a_rollback_name_the_passwords_and_certificates_that_they_restore
     assert_eq!(release("fresh", "192.0.2.1", ""), 0);
     let output = text(&crate::standalone::docker(&cluster, "node1", &["service", "rollback", "-d", "shop_web"]));
     assert!(output.contains("no longer has `basic_auth`"), "{output}");
+    // The stack file of the next version lacks the secrets.
+    assert_eq!(release("fresh", "192.0.2.1", ""), 0);
+    deploy_ok(&cluster, &shop("2", "{}", &["{host: shop.test, port: 8080, tls: none}"], ""));
+    let output = crate::standalone::docker(&cluster, "node1", &["service", "rollback", "-d", "shop_web"]);
+    assert!(output.status.success(), "{}", text(&output));
+    cluster.stack_ok(&["rollout", "status", "shop", "--wait"]);
+    assert!(cluster.stack_ok(&["ingress", "ls", "--format", "json"]).contains(r#""basic_auth": "users""#));
     cluster.down();
 }
 
