@@ -209,8 +209,13 @@ fn ports_routes_and_aliases_stay_with_the_old_tasks_after_a_failed_migration() {
     assert!(deploy("web", 81, "true"));
     assert!(!deploy("web", 82, "false"));
     answers("port-81");
+    assert!(cluster.stack_ok(&["ingress", "ls"]).contains("shop/web:82 (still shop/web:81)"));
     cluster.stack_ok(&["rollback", "shop"]);
     assert!(!deploy("app", 83, "false"));
+    let services = cluster.stack_ok(&["services"]);
+    assert!(services.contains("1/0") && services.contains("removing: serves until app can"), "{services}");
+    let removed = crate::standalone::docker(&cluster, "node1", &["service", "rm", "shop_app"]);
+    assert!(!removed.status.success() && text(&removed).contains("would stop shop/web"), "{}", text(&removed));
     answers("port-81");
     assert!(!deploy("app", 81, "false"));
     let old = cluster.wait_ready("shop/web", 1).remove(0);

@@ -152,8 +152,13 @@ pub async fn wait_for(client: &Client, stack: &str, goal: Goal<'_>, timeout: Tim
         last = Some(status);
     }
     let services = last.iter().flat_map(|status| &status.services);
+    let failed = last.iter().filter_map(|status| status.releases.last());
+    let failed = failed
+        .filter(|release| release.outcome == ReleaseOutcome::Failed)
+        .map(|release| format!("release {} has failed, and `stack rollback {stack}` undoes it", release.revision));
     let waiting: Vec<String> = services
         .filter_map(|service| Some(format!("{}: {}", service.key.service, service.unplaced.as_ref()?.reason)))
+        .chain(failed)
         .collect();
     Err(timed_out(&follower, last.as_ref(), &waiting).await)
 }

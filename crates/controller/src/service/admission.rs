@@ -210,16 +210,28 @@ fn check_restores_can_end(state: &State, command: &Command) -> Result<(), Failur
     Err(Failure::new(ErrorCode::Conflict, message).with_hint(hint))
 }
 
-/// After a failed merge, a removed service serves for the one that was to take its routes or ports. Only a rollback of both restores those.
+/// After a failed merge or rename, a removed service serves for the one that was to take its place. Only a rollback of both restores it.
 fn check_stand_ins_stay(state: &State, command: &Command) -> Result<(), Failure> {
     let Command::Release { spec, services: Some(services), options, .. } = command else { return Ok(()) };
     let stands_in = |state: &State, task: &Task| stood_in_for(state, task).any(|new| services.contains(&new.service));
     let would_end =
         |task: &&Task| stands_in(state, task) && applied(state, command).is_some_and(|after| !stands_in(&after, task));
-    let own = state.services_of(&spec.name).filter(|_| options.kind == ReleaseKind::Rollback);
+    // Docker clients do not list the old service, so the broken one looks like a leftover.
+    let removes_broken = state.services_of(&spec.name).any(|(key, service)| {
+        let is_removed = services.contains(&key.service) && !spec.services.contains_key(&key.service);
+        is_removed && !service.removing && !state.tasks_of(key).any(|task| task.is_active() && task.status.ready)
+    });
+    let is_checked = options.kind == ReleaseKind::Rollback || (options.kind == ReleaseKind::Edit && removes_broken);
+    let own = state.services_of(&spec.name).filter(|_| is_checked);
     let Some(task) = own.flat_map(|(key, _)| state.tasks_of(key)).find(would_end) else { return Ok(()) };
     let message = format!("this would stop {}, which the release has removed and which still serves", task.service);
-    Err(Failure::new(ErrorCode::Conflict, message).with_hint(format!("`stack rollback {}` restores it too", spec.name)))
+    let hint = match options.kind {
+        ReleaseKind::Edit => {
+            format!("`stack rollback {0}` restores it, and `stack rm {0}` removes the whole stack", spec.name)
+        }
+        _ => format!("`stack rollback {}` restores it too", spec.name),
+    };
+    Err(Failure::new(ErrorCode::Conflict, message).with_hint(hint))
 }
 
 /// A rename would stop a service although its successor cannot reach the data, or two services would need the same copy.

@@ -64,12 +64,15 @@ pub(super) fn route_views(state: &State, stack: Option<&str>, proxies: &[ProxyVi
         let former = routed.predecessor(route).filter(|old| old.service.stack == key.stack);
         let wildcard = awaited.get(route.host.as_str()).map(ToString::to_string);
         let wildcard = wildcard.or_else(|| withheld.get(&route.host).cloned());
+        let in_force = routed.earlier.iter().find(|earlier| earlier.are_in_force && route.port.is_some());
+        let older = in_force.and_then(|earlier| earlier.for_route(state, &key.stack, route));
+        let older = older.map(|older| older.route.upstream(key)).filter(|old| *old != upstream);
         RouteView {
             refused: accepts.is_some_and(|accepts| !accepts || was_refused),
             url: route.url(),
             service: key.clone(),
             route: route.clone(),
-            served_by: wildcard.or_else(|| former.map(|old| old.route.upstream(&old.service))),
+            served_by: wildcard.or_else(|| former.map(|old| old.route.upstream(&old.service))).or(older),
             backends: if route.port.is_some() { backends(former.map_or(key, |old| &old.service)) } else { Vec::new() },
             certificate,
             maintenance: state.ingress.maintenance.contains_key(&route.host),

@@ -107,19 +107,27 @@ pub(super) fn service(state: &State, key: &ServiceKey, service: &Service) -> Ser
         Some(UpdateState::RolledBack { reason }) => (Some("rolled back"), Some(reason)),
     };
     let image = &service.task_spec.container.image;
+    // A renamed service has no slots, but its tasks may still serve.
+    let serving = state.tasks_of(key).filter(|task| service.removing && task.status.ready && state.is_up(task.node));
+    let successors: Vec<_> =
+        serving.filter_map(|task| stack_planner::renames::stood_in_for(state, task).next()).collect();
+    let stands_in = successors.first().map(|new| format!("serves until {} can", new.service));
     ServiceView {
         key: key.clone(),
         mode: service.spec.mode.as_str().to_owned(),
         image: image.reference.clone(),
         digest: image.digest.clone(),
         desired: status.as_ref().map_or(0, |status| status.desired),
-        ready: status.as_ref().map_or(0, |status| status.ready),
+        ready: status
+            .as_ref()
+            .map_or(0, |status| status.ready)
+            .max(u32::try_from(successors.len()).unwrap_or(u32::MAX)),
         updated: status.as_ref().map_or(0, |status| status.updated),
         failed: status.as_ref().map_or(0, |status| status.failed),
         converged: status.as_ref().is_some_and(|status| status.converged) && dead.is_none(),
         removing: service.removing,
         update: update.map(str::to_owned),
-        update_reason,
+        update_reason: stands_in.or(update_reason),
         unplaced: service
             .unplaced
             .as_ref()
