@@ -1,5 +1,6 @@
 //! Requests and responses for `stack doctor`.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
@@ -135,6 +136,16 @@ pub struct ExaminedPath {
     pub to: String,
     /// The result of the check.
     pub finding: Finding,
+}
+
+/// The response to `GET /v1/doctor/bundle`. It is for people: its parts may differ between releases.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct BundleView {
+    /// The reason for each part that could not be collected.
+    pub missing: BTreeMap<String, String>,
+    /// Views of the cluster by their names, and the log of each daemon as `log/NODE`.
+    #[schema(value_type = Object)]
+    pub parts: BTreeMap<String, serde_json::Value>,
 }
 
 impl ExaminationView {

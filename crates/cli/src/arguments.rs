@@ -137,7 +137,13 @@ pub enum Command {
     #[command(subcommand)]
     Backup(BackupCommand),
     /// Check hosts and their connections: ports, MTU, clocks, kernels, disks
-    Doctor(ListArguments),
+    Doctor {
+        #[command(flatten)]
+        list: ListArguments,
+        /// Write what a bug report needs from all hosts to this JSON file, without secrets
+        #[arg(long, value_name = "FILE", conflicts_with = "format")]
+        bundle: Option<PathBuf>,
+    },
     /// Manage secrets
     #[command(subcommand)]
     Secret(FileCommand),

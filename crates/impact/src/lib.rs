@@ -16,6 +16,7 @@ pub mod host_volumes;
 pub mod ingress;
 pub mod limits;
 pub mod origin;
+pub mod redaction;
 pub mod removal;
 pub mod restored;
 pub mod rollback;

@@ -33,7 +33,9 @@ mod switch;
 use std::process::ExitCode;
 
 use clap::Parser;
+use stack_agent::recent_log::RecentLog;
 use tracing_subscriber::EnvFilter;
+use tracing_subscriber::fmt::writer::MakeWriterExt as _;
 
 use configuration::{Arguments, Configuration, LogFormat};
 use daemon::Ending;
@@ -87,7 +89,7 @@ fn restart_daemon() -> std::io::Error {
 /// `STACK_LOG` sets the log filter, with the syntax that `tracing_subscriber` documents for `RUST_LOG`.
 fn start_log(format: LogFormat) {
     let filter = EnvFilter::try_from_env("STACK_LOG").unwrap_or_else(|_| EnvFilter::new("info,openraft=error"));
-    let log = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr);
+    let log = tracing_subscriber::fmt().with_env_filter(filter).with_writer((|| RecentLog).and(std::io::stderr));
     match format {
         LogFormat::Text => log.with_ansi(false).init(),
         LogFormat::Json => log.json().init(),

@@ -195,3 +195,37 @@ fn networks_work_behind_a_firewall_that_admits_only_the_other_hosts() {
     cluster.wait("the advised rule to work", || Some(doctor()).filter(|(is_fine, _)| !is_fine).map_or(Ok(()), Err));
     cluster.down();
 }
+
+#[test]
+fn a_bundle_has_the_logs_of_all_hosts_and_no_secret() {
+    let cluster = crate::cluster(3, 1, &[]);
+    let _ = cluster.file("password", "from-a-secret-1234\n");
+    let check = "{test: 'echo rejected $$URL $$(cat /run/secrets/password); false', interval: 200ms, retries: 1}";
+    let web = format!(
+        "{{image: 'busybox:test', command: [sleep, '9999'], stop_grace_period: 0s, secrets: [password], healthcheck: {check}, \
+         environment: {{URL: 'db://app:from-a-variable-5678@db'}}}}"
+    );
+    let file = cluster
+        .file("app.yml", &format!("name: shop\nservices: {{web: {web}}}\nsecrets: {{password: {{file: password}}}}"));
+    assert!(!cluster.stack(&["deploy", &file]).status.success());
+    let tasks = cluster.stack_ok(&["ps", "--all", "--format", "json"]);
+    assert!(tasks.contains("from-a-secret-1234") && tasks.contains("from-a-variable-5678"), "{tasks}");
+
+    cluster.dev(&["kill", "node3"]);
+    let path = cluster.file("bundle.json", "");
+    let output = cluster.stack(&["doctor", "--bundle", &path]);
+    assert!(output.status.success() && text(&output).contains("the bundle lacks log/node3"), "{}", text(&output));
+    let content = std::fs::read_to_string(&path).unwrap();
+    assert!(
+        !content.contains("from-a-") && !content.contains("PRIVATE KEY") && content.contains("[redacted]"),
+        "{content}"
+    );
+    let bundle: Value = serde_json::from_str(&content).unwrap();
+    assert_eq!(Vec::from_iter(bundle["missing"].as_object().unwrap().keys()), ["log/node3"]);
+    for host in ["node1", "node2"] {
+        assert!(bundle["parts"][format!("log/{host}")].to_string().contains("stackd is ready"), "{content}");
+    }
+    assert_eq!(bundle["parts"]["services"][0]["key"], "shop/web");
+    assert_eq!(failures(&bundle["parts"]["doctor"]), ["node3: node"]);
+    cluster.down();
+}

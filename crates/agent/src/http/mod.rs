@@ -114,10 +114,15 @@ pub fn host_routes(
         handle(api::HOST_USAGE, consumed).with_state(usage.clone()),
         handle(api::HOST_USAGE_HISTORY, usage_history).with_state(usage.clone()),
         handle(api::HOST_LOAD, host_load).with_state(usage.clone()),
+        handle(api::HOST_LOG, own_log).with_state(()),
         handle(api::HOST_RUN, one_off::run).with_state(one_off),
         handle(api::HOST_NETWORKS, in_force).with_state(networks),
         handle(api::HOST_EXAMINE, examine).with_state(examined),
     ]
+}
+
+async fn own_log() -> Json<Vec<String>> {
+    Json(crate::recent_log::lines())
 }
 
 async fn consumed(State(usage): State<Usage>) -> Json<HostUsage> {

@@ -31,7 +31,7 @@ use crate::changes::{
     EditStackRequest, EventQuery, EventView, LabelFileRequest, RollbackRequest, RollbackResponse, ServicesRequest,
     SetRoleRequest, VersionView,
 };
-use crate::examination::{ExaminationView, ExamineRequest, HostExamination};
+use crate::examination::{BundleView, ExaminationView, ExamineRequest, HostExamination};
 use crate::ingress::{
     AccessLogLine, AccessLogQuery, AccessLogView, AcmeRequest, IngressRequest, IngressResponse, IngressView,
     MaintenanceRequest, ProxyRequest, ProxyStatus,
@@ -419,8 +419,10 @@ routes! {
         END_SILENCE = "DELETE" "/v1/alerts/silences/{id}" Admin none => Written, "End a silence";
         USAGE_HISTORY = "GET" "/v1/usage/history" ?UsageHistoryQuery View none => UsageHistoryView, "Get the resource usage of services, for up to a month";
         NODE_LOADS = "GET" "/v1/usage/nodes" View none => [NodeLoad], "Get the current CPU, memory and disk usage of all nodes";
+        BUNDLE = "GET" "/v1/doctor/bundle" Admin none => BundleView, "Collect what a bug report needs, without secrets";
         NODE_RESOURCES = "POST" "/v1/node/resources" Node ResourceReport => none, "Report a node's disk usage and OOM kills";
         HOST_USAGE_HISTORY = "POST" "/v1/host/usage/history" Controller HostHistoryRequest => HostHistory, "Get the recorded resource usage of services on this host";
         HOST_LOAD = "GET" "/v1/host/load" Controller none => HostLoad, "Get the current CPU, memory and disk usage of this host";
+        HOST_LOG = "GET" "/v1/host/log" Controller none => [String], "Get the last lines of the log of this host's daemon";
     }
 }

@@ -1,8 +1,11 @@
 //! `stack doctor`: diagnoses hosts and their connections, and suggests fixes.
 
+use std::io::Write as _;
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::Path;
 use std::time::Duration;
 
-use stack_api::examination::{ExaminationView, Finding, Verdict};
+use stack_api::examination::{BundleView, ExaminationView, Finding, Verdict};
 use stack_api::routes;
 
 use crate::arguments::ListArguments;
@@ -12,6 +15,7 @@ use crate::request::Session;
 
 /// Request timeout. The checks take about 3 s, and hosts have up to 20 s to respond.
 const TIMEOUT: Duration = Duration::from_secs(30);
+const BUNDLE_TIMEOUT: Duration = Duration::from_secs(120);
 
 pub async fn run(session: &Session, arguments: &ListArguments) -> Result<ExitCode, Failure> {
     let client = session.reader()?;
@@ -22,6 +26,21 @@ pub async fn run(session: &Session, arguments: &ListArguments) -> Result<ExitCod
         Format::Table => text(&view).iter().for_each(|line| output::data(line)),
     }
     Ok(if view.verdict() == Verdict::Failure { ExitCode::Failed } else { ExitCode::Done })
+}
+
+pub async fn bundle(session: &Session, file: &Path) -> Result<ExitCode, Failure> {
+    let cannot_write = |error| Failure::new(ExitCode::Failed, format!("cannot write {}: {error}", file.display()));
+    let mut bundle: BundleView = session.reader()?.invoke(routes::BUNDLE, &[], BUNDLE_TIMEOUT).await?;
+    bundle.parts.insert("client".to_owned(), env!("CARGO_PKG_VERSION").into());
+    let text = serde_json::to_vec_pretty(&bundle).map_err(|error| cannot_write(error.into()))?;
+    // Not by a rename, which would replace `/dev/stdout`.
+    let mut options = std::fs::File::options();
+    let opened = options.write(true).create(true).truncate(true).mode(stack_durable::PRIVATE).open(file);
+    opened.and_then(|mut opened| opened.write_all(&text)).map_err(cannot_write)?;
+    bundle.missing.iter().for_each(|(part, reason)| output::warning(&format!("the bundle lacks {part}: {reason}")));
+    output::progress(&format!("wrote {}", file.display()));
+    output::hint("it has the names and addresses of your hosts and services: read it before you share it");
+    Ok(ExitCode::Done)
 }
 
 /// Formats each node with its problems, then each connection that has problems.

@@ -11,9 +11,9 @@ use stack_routing::{Endpoint, handle};
 use super::extract::{Body, FrameStream, Headers, Named, Query, Raw, Timeout, Upload};
 use super::node_auth::{OwnBody, OwnQuery};
 use crate::service::{
-    Context, alerts, audit, backup, builds, ca, changes, cluster, cluster_images, doctor, events, history, ingress,
-    jobs, networks, nodes, one_off, proxy, rebalance, registry, releases, roles, secrets, session, sharing, shipping,
-    stacks, standby, task_streams, tasks, usage, usage_history, users, volume_backups, volume_data, volumes,
+    Context, alerts, audit, backup, builds, bundle, ca, changes, cluster, cluster_images, doctor, events, history,
+    ingress, jobs, networks, nodes, one_off, proxy, rebalance, registry, releases, roles, secrets, session, sharing,
+    shipping, stacks, standby, task_streams, tasks, usage, usage_history, users, volume_backups, volume_data, volumes,
 };
 use crate::store::MAX_COMMAND;
 
@@ -240,6 +240,7 @@ fn monitoring() -> Vec<Endpoint<()>> {
         json!(SILENCE => alerts::silence, Body(body)),
         json!(END_SILENCE => alerts::end_silence, Named(id)),
         json!(USAGE_HISTORY => usage_history::history, Query(query)),
+        json!(BUNDLE => bundle::collect),
         json!(NODE_LOADS => usage_history::loads),
         json!(NODE_RESOURCES => alerts::report_resources, OwnBody(body)),
     ]

@@ -19,6 +19,7 @@ mod authentication;
 mod awaited_hosts;
 pub mod backup;
 pub mod builds;
+pub mod bundle;
 pub mod ca;
 pub mod changes;
 pub mod cluster;
