@@ -8,6 +8,7 @@ mod version1;
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
+use stack_model::ingress::{ANY_HOST, wildcard_of};
 
 use self::entry_points::EntryPoints;
 use self::rule::Term;
@@ -77,6 +78,7 @@ pub(super) fn translate(services: &[Service<'_>], import: &mut Import) {
     for ranked in &kept {
         let mut route = ranked.0.clone();
         route.gaps.extend(kept.iter().filter_map(|other| overlap(ranked, other)));
+        route.gaps.extend(kept.iter().filter_map(|other| lost_wildcard(&ranked.0, other, &kept)));
         route.gaps.extend(routes.iter().filter_map(|(plain, _)| lost_router(&ranked.0, plain)));
         import.routes.extend((!import.routes.contains(&route)).then_some(route));
     }
@@ -115,7 +117,10 @@ fn overlap((route, priority): &(Draft, i64), (other, other_priority): &(Draft, i
     }
     let (path, shorter) = (route.get("path"), other.get("path"));
     (route.get("host") == other.get("host") && path != shorter && path.starts_with(shorter)).then_some(())?;
-    if other_priority > priority {
+    // Traefik does not define the winner of a tie.
+    let settings = |draft: &Draft| Vec::from_iter(draft.keys.clone().into_iter().filter(|(key, _)| key != "path"));
+    let differs = route.service != other.service || settings(route) != settings(other);
+    if other_priority > priority || (other_priority == priority && differs) {
         return Some(format!("the priority of `{shorter}/` over `{path}`: here, the longest path wins"));
     }
     if !route.matches_mid_segment && other.may_deny() && !route.may_deny() && route.service == other.service {
@@ -128,6 +133,18 @@ fn overlap((route, priority): &(Draft, i64), (other, other_priority): &(Draft, i
         format!(
             "the access rules of `{path}` for paths such as `{path}.php`; end the prefix with `/` if there are none"
         )
+    })
+}
+
+/// In Traefik a wildcard competes with an exact name for each path. Here it gets none of that name.
+fn lost_wildcard(route: &Draft, (wildcard, priority): &(Draft, i64), all: &[&(Draft, i64)]) -> Option<String> {
+    let (host, name, path) = (route.get("host"), wildcard.get("host"), wildcard.get("path"));
+    let wins = |(own, own_priority): &&(Draft, i64)| {
+        let covers = path.strip_prefix(own.get("path")).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'));
+        own.get("host") == host && covers && own_priority > priority
+    };
+    (name != host && name != ANY_HOST && name == wildcard_of(host) && !all.iter().any(wins)).then(|| {
+        format!("the router of `{name}{path}/` also gets requests for {host}: here, an exact name takes all paths")
     })
 }
 

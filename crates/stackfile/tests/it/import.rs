@@ -255,6 +255,57 @@ fn a_difference_in_meaning_is_named() {
     }
 }
 
+/// One service with these labels below `traefik.http`.
+fn import_labels(labels: &[&str]) -> String {
+    let labels: Vec<_> = labels.iter().map(|label| format!("'traefik.http.{label}'")).collect();
+    import(&format!("services: {{web: {{image: 'a:1', expose: [80], labels: [{}]}}}}", labels.join(", ")))
+}
+
+#[test]
+fn an_exact_name_is_translated_only_if_its_wildcard_gets_none_of_its_requests() {
+    for (exact, wildcard, priority, is_listed) in [
+        ("", "", 0, false),
+        ("", "", 100, true),
+        ("", " && PathPrefix(`/admin/`)", 0, true),
+        ("", " && PathPrefix(`/admin/`)", 1, false),
+        (" && PathPrefix(`/api/`)", "", 0, true),
+    ] {
+        let output = import_labels(&[
+            &format!("routers.shop.rule=Host(`shop.a.test`){exact}"),
+            &format!("routers.all.rule=Host(`*.a.test`){wildcard}"),
+            &format!("routers.all.priority={priority}"),
+        ]);
+        assert_eq!(output.contains("also gets requests for shop.a.test"), is_listed, "{output}");
+        assert_eq!(output.contains("untranslated"), is_listed, "{output}");
+    }
+}
+
+#[test]
+fn a_tie_of_priorities_is_listed_unless_it_makes_no_difference() {
+    let routers =
+        ["a.rule=Host(`a.test`)", "b.rule=Host(`a.test`) && PathPrefix(`/b/`)", "a.priority=5", "b.priority=5"];
+    let labels = routers.map(|label| format!("routers.{label}"));
+    let mut labels = Vec::from_iter(labels.iter().map(String::as_str));
+    assert!(!import_labels(&labels).contains("untranslated"));
+    labels.extend(["routers.b.middlewares=zip", "middlewares.zip.compress=true"]);
+    assert!(import_labels(&labels).contains("the priority of `/` over `/b`"));
+}
+
+#[test]
+fn the_first_middleware_decides_a_response_header_and_the_last_a_request_header() {
+    let output = import_labels(&[
+        "routers.web.rule=Host(`a.test`)",
+        "routers.web.middlewares=login,site,base",
+        "middlewares.login.forwardauth.address=http://web:80?group=staff",
+        "middlewares.site.headers.framedeny=true",
+        "middlewares.site.headers.customrequestheaders.x-tier=first",
+        "middlewares.base.headers.customresponseheaders.X-Frame-Options=SAMEORIGIN",
+        "middlewares.base.headers.customrequestheaders.x-tier=last",
+    ]);
+    assert!(["DENY", "last", "/?group=staff"].iter().all(|text| output.contains(text)), "{output}");
+    assert!(!["SAMEORIGIN", "first", "untranslated"].iter().any(|text| output.contains(text)), "{output}");
+}
+
 proptest! {
     #[test]
     fn no_rule_gives_an_open_route_beside_an_unknown_middleware(rule in r"(Host\(`a\.test`\)|PathPrefix\(`/[aä]`\)|[()!,` ä]|&&|\|\|){0,9}") {

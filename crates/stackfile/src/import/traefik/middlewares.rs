@@ -162,7 +162,12 @@ fn apply(configuration: &Configuration<'_>, name: &str, unread: &mut Unread, rou
             );
             route.set("forward_auth", forward_auth(configuration, unread)?);
         }
-        "headers" => headers(unread, route),
+        "headers" => {
+            // A response passes the middlewares in reverse, so the first one has the last word.
+            let earlier = route.keys.get("response_headers").and_then(Value::as_object).cloned().unwrap_or_default();
+            headers(unread, route);
+            earlier.into_iter().for_each(|(name, value)| route.nested("response_headers")[name] = value);
+        }
         _ => return None,
     }
     Some(())
@@ -183,7 +188,8 @@ pub(super) fn is_upgrade(rule: &Value) -> bool {
 fn forward_auth(configuration: &Configuration<'_>, unread: &mut Unread) -> Option<Value> {
     let address = unread.take("address")?;
     let rest = address.strip_prefix("http://")?;
-    let (authority, path) = rest.split_once('/').unwrap_or((rest, ""));
+    let (authority, path) = rest.split_at(rest.find(['/', '?']).unwrap_or(rest.len()));
+    let path = path.strip_prefix('/').unwrap_or(path);
     let (host, port) = authority.split_once(':').unwrap_or((authority, "80"));
     let service = configuration
         .services
