@@ -15,6 +15,7 @@ pub mod held_ports;
 pub mod host_volumes;
 pub mod ingress;
 pub mod limits;
+pub mod migrations;
 pub mod origin;
 pub mod redaction;
 pub mod removal;

@@ -117,6 +117,51 @@ fn a_migration_that_a_docker_client_stops_has_not_completed() {
 }
 
 #[test]
+fn no_command_skips_a_migration_or_ends_it_in_silence() {
+    let cluster = cluster(1, 1, &[]);
+    let docker = |line: &str| crate::standalone::docker(&cluster, "node1", &Vec::from_iter(line.split(' ')));
+    let deploy = |version: u8, step: &str, flags: &[&str]| {
+        let path = file(&cluster, &format!("environment: {{V: '{version}'}}, pre_start: [{{command: {step}}}]"));
+        cluster.stack(&[&["deploy", &path, "--stable", "0s"], flags].concat()).status.success()
+    };
+    assert!(deploy(1, "['true']", &[]));
+    let old = cluster.wait_ready("shop/web", 1)[0]["id"].clone();
+    let fails_and_keeps_the_old_task = |reason: &str| {
+        let status = cluster.stack(&["rollout", "status", "shop", "--wait"]);
+        assert!(!status.status.success() && text(&status).contains(reason), "{}", text(&status));
+        assert_eq!(cluster.wait_ready("shop/web", 1)[0]["id"], old);
+    };
+    assert!(deploy(2, "[sleep, '9999']", &["--atomic", "--detach"]));
+    cluster.wait_ready("shop/web-pre-start-1", 1);
+    for line in ["node update --availability drain node1", "service rm shop_web-pre-start-1"] {
+        let output = docker(line);
+        assert!(!output.status.success() && text(&output).contains("interrupt the migration"), "{}", text(&output));
+    }
+    assert!(text(&docker("service scale -d shop_web-pre-start-1=0")).contains("DATA WARNING"));
+    fails_and_keeps_the_old_task("roll");
+
+    assert!(!deploy(3, "['false']", &[]));
+    cluster.stack_ok(&["scale", "shop/web-pre-start-1=0"]);
+    cluster.stack_ok(&["rollout", "resume", "shop", "--detach"]);
+    fails_and_keeps_the_old_task("was scaled to 0");
+    for line in ["service update -d --label-add a=b shop_web", "service update -d --env-add A=b shop_web"] {
+        assert!(docker(line).status.success());
+        fails_and_keeps_the_old_task("was scaled to 0");
+    }
+    assert!(deploy(4, "['true']", &[]));
+    // This migration has completed.
+    cluster.stack_ok(&["scale", "shop/web-pre-start-1=0"]);
+    assert!(docker("service update -d --env-add A=c shop_web").status.success());
+    cluster.stack_ok(&["rollout", "status", "shop", "--wait"]);
+
+    cluster.stack_ok(&["deploy", &file(&cluster, "deploy: {replicas: 0}, pre_start: [{command: ['true']}]")]);
+    for output in [cluster.stack(&["scale", "shop/web=1"]), docker("service scale -d shop_web=1")] {
+        assert!(!output.status.success() && text(&output).contains("steps have not run"), "{}", text(&output));
+    }
+    cluster.down();
+}
+
+#[test]
 fn every_command_that_stops_a_migration_says_so() {
     let (cluster, job) = (cluster(1, 1, &[]), "shop/web-pre-start-1");
     cluster.stack_ok(&["secret", "create", "key", &cluster.file("old", "1")]);

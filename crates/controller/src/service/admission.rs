@@ -4,8 +4,8 @@
 use std::cell::LazyCell;
 
 use stack_api::ErrorCode;
-use stack_impact::copy_conflicts;
 use stack_impact::handovers::{self, BlockedHandover};
+use stack_impact::{copy_conflicts, migrations};
 use stack_model::access::ObjectKind;
 use stack_model::node::{PROTOCOL_0_2, PROTOCOL_0_3, PROTOCOL_0_4};
 use stack_model::release::ReleaseKind;
@@ -25,6 +25,7 @@ pub(super) fn check(state: &State, command: &Command, now: Timestamp) -> Result<
     awaited_hosts::check(state, command)?;
     check_handovers(state, command)?;
     check_working_replicas_stay(state, command)?;
+    check_steps_have_run(state, command)?;
     check_atomic(state, command)?;
     check_restores_can_end(state, command)?;
     check_stand_ins_stay(state, command)?;
@@ -164,6 +165,22 @@ fn check_working_replicas_stay(state: &State, command: &Command) -> Result<(), F
         }
     }
     Ok(())
+}
+
+/// A scaling runs no migration.
+fn check_steps_have_run(state: &State, command: &Command) -> Result<(), Failure> {
+    let started: Vec<&ServiceKey> = match command {
+        Command::Scale { replicas } => replicas.iter().filter(|(_, count)| **count > 0).map(|(key, _)| key).collect(),
+        Command::Release { spec, options: ReleaseOptions { kind: ReleaseKind::Edit, .. }, .. } => {
+            let has_replicas =
+                |key: &&ServiceKey| spec.services.get(&key.service).is_some_and(|new| new.mode.slots() != Some(0));
+            state.services_of(&spec.name).map(|(key, _)| key).filter(has_replicas).collect()
+        }
+        _ => return Ok(()),
+    };
+    let Some(key) = started.into_iter().find(|key| migrations::are_left_out(state, key)) else { return Ok(()) };
+    let message = format!("`{key}` was released with 0 replicas, so its `pre_start` steps have not run");
+    Err(Failure::new(ErrorCode::Conflict, message).with_hint("deploy its stack file with `replicas` above 0"))
 }
 
 /// The history of a restored cluster lacks the version of tasks, jobs and routes that are newer than the backup.

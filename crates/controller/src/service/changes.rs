@@ -98,7 +98,10 @@ impl ServiceUpdate<'_> {
             self.service.and_then(|name| spec.services.get(name)).is_some_and(|one| one.mode.is_job())
         };
         let present = state.stacks.get(self.stack).map(|stack| &*stack.spec);
-        let is_rerun = is_job(spec) && present.is_some_and(is_job);
+        // Without replicas nothing runs, and a release would supersede the one that waits for the job.
+        let is_idle =
+            self.service.and_then(|name| spec.services.get(name)).is_some_and(|one| one.mode.slots() == Some(0));
+        let is_rerun = is_job(spec) && present.is_some_and(is_job) && !is_idle;
         // The undo of a scaling restores no release, so the next rollback is no repetition.
         let is_rollback = self.is_rollback && !present.is_some_and(|present| is_scaling(present, spec));
         ReleaseOptions {

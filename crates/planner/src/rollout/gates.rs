@@ -92,9 +92,20 @@ fn is_undone(
     if is_withdrawn {
         return Some("was rolled back");
     }
-    let released = version.spec.as_deref().unwrap_or(&stack.spec).services.get(name)?;
-    let is_scaled_away = other.spec.mode.slots() == Some(0) && (released.mode.slots() != Some(0) || is_unproven);
-    (is_scaled_away && dependency.condition == DependencyCondition::Completed).then_some("was scaled to 0")
+    (other.spec.mode.slots() == Some(0) && dependency.condition == DependencyCondition::Completed).then_some(())?;
+    // A retry or an edit carries the count of a scaling. Only a stack file or a rollback says that the job is not needed.
+    let had_replicas = stack.versions.iter().rev().filter(|one| !one.scaled).find_map(|one| {
+        let release = one.release.as_ref();
+        let is_pending =
+            one.revision == version.revision || release.is_some_and(|it| it.unproven.contains(&key.service));
+        let job = one.spec.as_deref().unwrap_or(&stack.spec).services.get(name).filter(|_| is_pending);
+        let is_stated = release.is_some_and(|it| {
+            matches!(it.kind, ReleaseKind::Deploy | ReleaseKind::Rollback) && it.services.contains(name)
+        });
+        let has_replicas = job.is_some_and(|job| job.mode.slots() != Some(0));
+        (has_replicas || job.is_none() || is_stated).then_some(has_replicas)
+    });
+    (is_unproven || had_replicas == Some(true)).then_some("was scaled to 0")
 }
 
 fn unmet_dependency(

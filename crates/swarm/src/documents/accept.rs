@@ -112,7 +112,13 @@ pub fn put(state: &State, stack: &mut StackSpec, name: &ServiceName, new: &docke
         let given = new.labels.iter().filter(|(label, value)| !is_mark(label) && !is_derived(label, value));
         spec.labels.extend(given.map(|(label, value)| (label.clone(), value.clone())));
     });
-    changed!(old, new, mode => spec.mode = mode(&new.mode)?);
+    changed!(old, new, mode => {
+        // Swarm has no value for an unlimited concurrency. To set one would make a release of the scaling that stops a job.
+        let limit = |mode: &docker::Mode| mode.replicated_job.as_ref().map(|job| job.max_concurrent);
+        let requested = mode(&new.mode)?;
+        let stops_job = requested.slots() == Some(0) && requested.is_job() && limit(&old.mode) == limit(&new.mode);
+        spec.mode = spec.mode.with_slots(0).filter(|_| stops_job).unwrap_or(requested);
+    });
     // Clients send the default restart condition for services, even for jobs.
     if spec.mode.is_job() && spec.restart.condition == RestartCondition::Any {
         spec.restart.condition = RestartCondition::OnFailure;

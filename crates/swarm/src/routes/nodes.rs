@@ -9,6 +9,7 @@ use stack_api::bodies::{RemoveNodeQuery, UpdateNodeRequest};
 use stack_api::changes::SetRoleRequest;
 use stack_api::routes;
 use stack_controller::service::{nodes, roles};
+use stack_impact::migrations;
 use stack_model::{Availability, NodeRole};
 
 use super::{Client, Manager};
@@ -55,6 +56,15 @@ pub async fn update(
     };
     if !requested.name.is_empty() && requested.name != node.name {
         return Err(SwarmError::NotSupported("Name: a node is always named after its host".to_owned()).into());
+    }
+    // The response has no place for a warning.
+    let is_drained = availability == Availability::Drain && node.availability != availability;
+    if let Some(job) = migrations::running(&snapshot.state, snapshot.state.tasks_on(node.id)).filter(|_| is_drained) {
+        return Err(SwarmError::Conflict(format!(
+            "this could interrupt the migration {job}: wait for it, or use `stack node drain {}`",
+            node.name
+        ))
+        .into());
     }
     let gone =
         node.labels.keys().filter(|label| !requested.labels.contains_key(*label)).map(|label| (label.clone(), None));

@@ -8,6 +8,7 @@ use base64::Engine as _;
 use bytes::Bytes;
 use serde::Deserialize;
 use serde_json::{Value, json};
+use stack_impact::migrations;
 use stack_model::node::PROTOCOL_0_3;
 use stack_model::{RegistryCredential, ServiceKey, StackName, StackSpec};
 use stack_planner::state::State as ClusterState;
@@ -192,6 +193,11 @@ pub async fn remove(
     Name(name): Name,
 ) -> Result<StatusCode, ApiError> {
     let (key, _) = find(&snapshot.state, &name)?;
+    // The response has no place for a warning.
+    if migrations::running(&snapshot.state, snapshot.state.tasks_of(key)).is_some() {
+        let remedy = format!("wait for it, or end it first with `stack rollout abort {}`", key.stack);
+        return Err(SwarmError::Conflict(format!("this would interrupt the migration {key}: {remedy}")).into());
+    }
     swarm.departed.note(&snapshot.state, &key.stack);
     edit(&swarm, &editor, (&key.stack, Some(&key.service)), None, |_, spec| {
         spec.services.remove(&key.service);
