@@ -3,8 +3,11 @@
 
 use std::collections::BTreeSet;
 
+use stack_model::ingress::IngressRoute;
 use stack_model::spec::FailureAction;
-use stack_model::{DesiredState, Digest, Phase, ServiceKey, StackName, Task, TaskFile, TaskSpec, Timestamp};
+use stack_model::{
+    ContentId, DesiredState, Digest, FileKind, Phase, ServiceKey, StackName, Task, TaskFile, TaskSpec, Timestamp,
+};
 use stack_planner::State;
 use stack_planner::rollout::{desired_slots, is_current};
 use stack_planner::state::Service;
@@ -84,7 +87,33 @@ impl FirstDeploy<'_> {
                 }
             }
         }
+        let revoked = self.before.ingress.restored.iter().flat_map(|restored| &restored.revoked);
+        let revoked: BTreeSet<_> = revoked.filter_map(|one| one.strip_prefix(&format!("{}/", self.stack))).collect();
+        let was_read = |key: &str, content| {
+            let file = self.before.stacks.get(self.stack).and_then(|stack| stack.spec.secrets.get(key));
+            file.is_some_and(|file| file.content.as_ref() == Some(content))
+        };
+        for (_, name, _) in
+            self.route_secrets().filter(|(key, _, content)| revoked.contains(key) && was_read(key, *content))
+        {
+            found.insert(format!(
+                "secret {name} of the restored backup has passwords that were revoked later: `stack secret update {name} FILE` sets \
+                 the newer ones again"
+            ));
+        }
         found
+    }
+
+    /// The key, name and content of each external secret that only proxies may read, if it is as in the backup.
+    fn route_secrets(&self) -> impl Iterator<Item = (&str, &str, &ContentId)> {
+        let routes = self.services().flat_map(|(_, service)| &service.spec.ingress);
+        routes.flat_map(IngressRoute::secrets).filter_map(|key| {
+            let file = self.after.stacks.get(self.stack)?.spec.secrets.get(key).filter(|file| file.external)?;
+            let name = file.name.as_ref().unwrap_or(key);
+            let stored =
+                self.after.secrets.get(name).filter(|stored| precedes_restore(self.before, stored.stamp.time))?;
+            Some((key.as_str(), name.as_str(), &stored.content))
+        })
     }
 
     /// Warnings about newer tasks whose service it leaves as in the backup. The file may come from an outdated checkout.
@@ -129,10 +158,11 @@ impl FirstDeploy<'_> {
     #[must_use]
     pub fn unverified_files(&self) -> BTreeSet<String> {
         let files = self.services().flat_map(|(_, service)| &service.task_spec.files);
-        let warning = |TaskFile { kind, name, .. }: &TaskFile| {
+        let mounted = files.filter(|file| self.is_file_of_backup(file)).map(|file| (file.kind, file.name.as_str()));
+        let warning = |(kind, name)| {
             format!("{kind} {name} has its content of the restored backup. If you updated it later, do so again")
         };
-        files.filter(|file| self.is_file_of_backup(file)).map(warning).collect()
+        mounted.chain(self.route_secrets().map(|(_, name, _)| (FileKind::Secret, name))).map(warning).collect()
     }
 
     /// Warnings about the jobs that it may run a second time, or skip although they are wanted.

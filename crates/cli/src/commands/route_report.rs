@@ -120,7 +120,7 @@ impl RouteReport {
                 output::warning(&stays_closed(address));
             } else if new.is_some() && old == new {
                 output::warning(&format!(
-                    "{address} is open again, and its route is that of the backup: check its access rules, passwords and maintenance"
+                    "{address} is no longer closed by the restore, and the file has its route as the backup did: check its access rules, passwords and maintenance"
                 ));
             }
         }

@@ -98,6 +98,7 @@ pub async fn show(context: &Context, query: StackQuery) -> Result<IngressView, F
         if let Some(restored) = &mut status.restored {
             restored.closed.retain(|stack, _| context.sees(Some(stack)));
             restored.confirmed.clear();
+            restored.revoked.clear();
         }
         status.accepts.retain(|upstream, _| routes.iter().any(|view| view.route.upstream(&view.service) == *upstream));
     }

@@ -28,6 +28,9 @@ pub struct RestoredRoutes {
     /// The trusted proxies of the backup that were removed later.
     #[schema(value_type = Vec<String>)]
     pub distrusted: Vec<IpNet>,
+    /// The `basic_auth` secrets of the backup with passwords that were revoked later, as `STACK/KEY`.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub revoked: BTreeSet<String>,
 }
 
 impl RestoredRoutes {
@@ -44,6 +47,7 @@ impl RestoredRoutes {
         }
         self.is_compared |= other.is_compared && other.since == self.since;
         self.distrusted.extend(&other.distrusted);
+        self.revoked.extend(other.revoked.iter().cloned());
     }
 }
 
@@ -61,16 +65,19 @@ impl ServedRoute {
         level(self) < level(other) || (self.backend_ca.is_none() && other.backend_ca.is_some())
     }
 
+    fn has_more_passwords_than(&self, other: &Self) -> bool {
+        let logins = |served: &Self| served.users.as_ref().and_then(|content| users(content).ok()).unwrap_or_default();
+        let theirs = logins(other);
+        other.route.basic_auth.is_some() && logins(self).iter().any(|(user, hash)| theirs.get(user) != Some(hash))
+    }
+
     /// Whether it admits a client that `other` does not.
     fn admits_more_than(&self, other: &Self) -> bool {
         let (own, theirs) = (&self.route, &other.route);
-        let logins = |served: &Self| served.users.as_ref().and_then(|content| users(content).ok()).unwrap_or_default();
-        let their_logins = logins(other);
         own.lost_rule(theirs).is_some()
             || own.allows_more_than(theirs)
             || (own.options.cors.is_some() && own.options.cors != theirs.options.cors)
-            || (theirs.basic_auth.is_some()
-                && logins(self).iter().any(|(user, hash)| their_logins.get(user) != Some(hash)))
+            || self.has_more_passwords_than(other)
             || (theirs.options.forward_auth.is_some() && own.options.forward_auth != theirs.options.forward_auth)
     }
 }
@@ -104,6 +111,14 @@ impl IngressDocument {
                     restored.close(stack, address);
                 }
             }
+            // Also under another address.
+            let secret =
+                |served: &ServedRoute| Some(format!("{}/{}", served.service.stack, served.route.basic_auth.as_ref()?));
+            let later: BTreeMap<_, _> = previous.routes.iter().filter_map(|old| Some((secret(old)?, old))).collect();
+            let revoked = self.routes.iter().filter_map(|new| {
+                secret(new).filter(|secret| later.get(secret).is_some_and(|old| new.has_more_passwords_than(old)))
+            });
+            restored.revoked.extend(revoked);
             let is_removed =
                 |network: &&IpNet| !previous.settings.trusted_proxies.iter().any(|later| later.contains(*network));
             restored.distrusted.extend(self.settings.trusted_proxies.iter().filter(is_removed));

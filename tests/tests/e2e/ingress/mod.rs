@@ -299,6 +299,43 @@ fn a_restore_opens_no_path_that_was_protected_after_the_backup() {
 }
 
 #[test]
+fn no_deploy_after_a_restore_brings_a_revoked_password_back() {
+    let cluster = cluster(2, 1, &[]);
+    let [ann, bob] = ["ann", "bob"].map(|user| {
+        let line = stack_testenv::command("htpasswd").args(["-nbB", user, "secret"]).output().unwrap().stdout;
+        cluster.file(user, &String::from_utf8(line).unwrap())
+    });
+    let route = "{host: shop.test, port: 8080, tls: none, basic_auth: users}";
+    let file = shop("1", ON_NODE2, &[route], "secrets: {users: {external: true}}");
+    let statuses = || {
+        ["ann:secret", "bob:secret"]
+            .map(|user| curl(&cluster, "node2", &["-iu", user, "http://shop.test/"])[9..12].to_owned())
+    };
+    cluster.stack_ok(&["secret", "create", "users", &ann]);
+    deploy_ok(&cluster, &file);
+    let (backup, passphrase) = (cluster.file("backup.age", ""), cluster.file("passphrase", "correct horse"));
+    cluster.stack_ok(&["cluster", "backup", &backup, "--passphrase-file", &passphrase, "--images"]);
+    cluster.stack_ok(&["secret", "update", "users", &bob]);
+    cluster.wait("the new users", || Some(statuses()).filter(|now| *now == ["401", "200"]).ok_or("the old ones"));
+
+    crate::inventory::rebuild(&cluster, "node1");
+    crate::commands::on_ok(&cluster, "node1", &["cluster", "restore", &backup, "--passphrase-file", &passphrase]);
+    cluster.wait("the closed site", || {
+        let status = text(&cluster.stack(&["status"]));
+        status.contains("closed at shop.test/").then_some(()).ok_or(status)
+    });
+    let plan = text(&cluster.stack(&["plan", &cluster.file("shop.yml", &file)]));
+    assert!(plan.contains("secret users has its content of the restored backup"), "{plan}");
+    let (code, output) = deploy(&cluster, &file);
+    assert!(code != 0 && output.contains("`stack secret update users FILE`"), "{output}");
+    assert_eq!(statuses(), ["503", "503"]);
+    cluster.stack_ok(&["secret", "update", "users", &bob]);
+    deploy_ok(&cluster, &file);
+    assert_eq!(statuses(), ["401", "200"]);
+    cluster.down();
+}
+
+#[test]
 fn a_restore_names_the_site_that_its_backup_lacks() {
     let cluster = cluster(2, 1, &[]);
     let (backup, passphrase) = (cluster.file("backup.age", ""), cluster.file("passphrase", "correct horse"));
