@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use stack_api::views::{ServiceView, StackStatus, TaskView};
 use stack_model::report::{CREATING, STARTING};
-use stack_model::{DesiredState, Milliseconds, Phase, ServiceKey, Timestamp};
+use stack_model::{DesiredState, Milliseconds, Phase, ServiceKey, Slot, Timestamp};
 
 /// Number of restarts without becoming ready after which a container counts as crash-looping.
 pub const CRASH_LOOP_RESTARTS: u32 = 3;
@@ -112,7 +112,13 @@ impl Progress {
                 return Outcome::Failed { reason, task: task.map(|task| Box::new(task.clone())) };
             }
         }
-        let current = || status.tasks.iter().filter(|task| task.current && task.desired == DesiredState::Running);
+        // The leader stops them only a moment after a scaling.
+        let is_surplus = |task: &TaskView| {
+            let mut services = status.services.iter().filter(|service| service.key == task.service);
+            services.any(|service| matches!(task.slot, Slot::Replica(slot) if slot > service.desired))
+        };
+        let counts = |task: &&TaskView| task.current && task.desired == DesiredState::Running && !is_surplus(task);
+        let current = || status.tasks.iter().filter(counts);
         // The user set an explicit retry limit for the job.
         let has_limit = |task: &TaskView| {
             let service = status.services.iter().find(|service| service.key == task.service);
@@ -266,6 +272,14 @@ pub(crate) mod tests {
 
     fn evaluate(status: &StackStatus) -> Outcome {
         Progress::default().evaluate(status, Milliseconds(0), Timestamp(0))
+    }
+
+    #[test]
+    fn a_crash_loop_does_not_fail_the_scaling_that_removes_it() {
+        let mut status = job(0, 0, CRASH_LOOP_RESTARTS, None);
+        assert!(matches!(evaluate(&status), Outcome::Failed { .. }));
+        status.services[0].desired = 0;
+        assert!(matches!(evaluate(&status), Outcome::Wait(_)));
     }
 
     #[test]

@@ -314,7 +314,7 @@ pub async fn scale(
     }
     if !detach {
         for (stack, unconfirmed) in stacks.into_iter().zip(unconfirmed) {
-            wait_for(&client, &stack, Goal { ignores_updates: true, ..Goal::services(&asked) }, timeouts).await?;
+            wait_for(&client, &stack, Goal::added_tasks(&asked), timeouts).await?;
             wait_until_stopped(&client, &stack, is_surplus, timeouts).await?;
             unconfirmed.warn_after_change(&client, &stack, |task| asked.contains(&task.service)).await;
             warn_about_data(&client, Some(&stack)).await;

@@ -64,7 +64,7 @@ pub async fn restart(
                 Goal {
                     ignores_updates: request.services.is_empty(),
                     must_run: request.tasks.is_empty(),
-                    ..Goal::services(&asked)
+                    ..if request.tasks.is_empty() { Goal::services(&asked) } else { Goal::added_tasks(&asked) }
                 },
                 timeouts,
             )

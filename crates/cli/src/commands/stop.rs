@@ -69,7 +69,7 @@ pub async fn start(session: &Session, names: &[String], detach: bool, timeout: D
             wait_for(
                 &client,
                 stack.as_str(),
-                Goal { ignores_updates: true, must_run: true, ..Goal::services(&request.services) },
+                Goal { must_run: true, ..Goal::added_tasks(&request.services) },
                 timeouts,
             )
             .await?;

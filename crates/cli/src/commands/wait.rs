@@ -21,6 +21,8 @@ use crate::request::Timeouts;
 pub const LAST_LINES: u64 = 10;
 /// Maximum duration of one long poll.
 const MAX_LONG_POLL: Milliseconds = Milliseconds(2_000);
+/// A process that exits at once is ready until its host has reported that.
+const MIN_RUN: Milliseconds = Milliseconds(1_000);
 
 /// Watches a stack across leader changes, retrying failed requests until the deadline.
 pub struct Follower<'a> {
@@ -82,6 +84,11 @@ impl<'a> Goal<'a> {
     /// The end of a release that the command started.
     pub fn release(revision: u64) -> Self {
         Self { revision: Some(revision), is_own: true, ..Self::default() }
+    }
+
+    /// The tasks that a command has added without an update, which would monitor them.
+    pub fn added_tasks(services: &'a BTreeSet<ServiceKey>) -> Self {
+        Self { ignores_updates: true, stable: MIN_RUN, ..Self::services(services) }
     }
 
     /// The convergence of some services.
