@@ -154,6 +154,11 @@ fn no_command_skips_a_migration_or_ends_it_in_silence() {
     assert!(docker("service update -d --env-add A=c shop_web").status.success());
     cluster.stack_ok(&["rollout", "status", "shop", "--wait"]);
 
+    assert!(deploy(5, "[sleep, '9999']", &["--detach"]));
+    cluster.wait_ready("shop/web-pre-start-1", 1);
+    assert!(docker("service rm shop_web").status.success());
+    assert!(text(&docker("service rm shop_web-pre-start-1")).contains("interrupt the migration"));
+
     cluster.stack_ok(&["deploy", &file(&cluster, "deploy: {replicas: 0}, pre_start: [{command: ['true']}]")]);
     for output in [cluster.stack(&["scale", "shop/web=1"]), docker("service scale -d shop_web=1")] {
         assert!(!output.status.success() && text(&output).contains("steps have not run"), "{}", text(&output));
@@ -489,5 +494,36 @@ fn an_atomic_deploy_names_the_migration_that_its_rollback_stops() {
     let output =
         cluster.stack(&["deploy", "--atomic", &file("pre_start: [{command: [sleep, '9999']}]", "sleep 1; exit 3")]);
     assert!(text(&output).contains("the rollback stops the job shop/web-pre-start-1"), "{}", text(&output));
+    cluster.down();
+}
+
+#[test]
+fn a_start_and_a_scaling_fail_if_the_new_task_exits_at_once() {
+    let cluster = cluster(1, 1, &[]);
+    let keys = "volumes: ['data:/data'], entrypoint: [sh, -c, 'mkdir /data/used && exec sleep 9999']";
+    let path = file(&cluster, keys);
+    fs::write(&path, fs::read_to_string(&path).unwrap() + "\nvolumes: {data: {}}").unwrap();
+    cluster.stack_ok(&["deploy", &path]);
+    for [off, on] in [[["stop", "shop/web"], ["start", "shop/web"]], [["scale", "shop/web=0"], ["scale", "shop/web=1"]]]
+    {
+        cluster.stack_ok(&off);
+        let output = cluster.stack(&on);
+        assert!(output.status.code() == Some(4) && text(&output).contains("keeps exiting"), "{}", text(&output));
+    }
+    cluster.down();
+}
+
+#[test]
+fn a_docker_scaling_after_an_automatic_rollback_is_no_release() {
+    let cluster = cluster(1, 1, &[]);
+    let path = file(&cluster, "deploy: {update_config: {failure_action: rollback}}");
+    cluster.stack_ok(&["deploy", &path]);
+    fs::write(&path, fs::read_to_string(&path).unwrap().replace("[sleep, '9999']", "['false']")).unwrap();
+    assert_eq!(cluster.stack(&["deploy", &path]).status.code(), Some(4));
+    let scaled = crate::standalone::docker(&cluster, "node1", &["service", "scale", "-d", "shop_web=3"]);
+    assert!(scaled.status.success(), "{}", text(&scaled));
+    cluster.wait_ready("shop/web", 3);
+    cluster.stack_ok(&["rollback", "shop"]);
+    assert!(cluster.stack_ok(&["services"]).contains("3/3"));
     cluster.down();
 }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use stack_api::routes;
+use stack_api::{ErrorCode, routes};
 use stack_model::node::PROTOCOL_0_3;
 use stack_model::release::{ReleaseKind, ReleaseOutcome};
 use stack_model::{Contents, Milliseconds, ServiceKey, ServiceSpec, StackName, StackSpec, Timestamp};
@@ -110,6 +110,9 @@ async fn check(context: &Context, name: &StackName, reference: &str) -> Result<(
     }
     if services.is_empty() {
         return Ok(());
+    }
+    if let Some(reason) = stack_impact::migrations::splitting_update(&state, stack, reference) {
+        return Err(Failure::new(ErrorCode::Conflict, reason));
     }
     let message = Some(format!("new digest of {reference}"));
     let options = ReleaseOptions { kind: ReleaseKind::ImageUpdate, message, atomic: true, ..ReleaseOptions::default() };

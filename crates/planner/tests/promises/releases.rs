@@ -391,3 +391,36 @@ fn a_failed_service_returns_with_its_own_content_of_a_shared_secret() {
     );
     assert_eq!(rollback_of(app(&cluster), Scope::Stack), None);
 }
+
+#[test]
+fn an_automatic_update_changes_a_service_and_its_migration_only_together() {
+    let mut spec = with_migration(1, |web| web);
+    let reference = spec.services.values().next().unwrap().container.image.clone();
+    for service in spec.services.values_mut() {
+        (service.container.image, service.refresh) = (reference.clone(), Some(stack_model::Milliseconds(60_000)));
+    }
+    let mut cluster = Cluster::of_nodes(1);
+    migrate(&mut cluster, spec.clone(), Phase::Complete);
+    let waits = |cluster: &Cluster| {
+        let stack = &cluster.state.stacks[&spec.name];
+        stack_impact::migrations::splitting_update(&cluster.state, stack, &reference.reference).is_some()
+    };
+    assert!(!waits(&cluster));
+    for stopped in [true, false] {
+        cluster.must(Command::SetStopped { services: [key("app/web")].into(), stopped, temporary: false });
+        assert_eq!(waits(&cluster), stopped);
+    }
+    let (mut pinned, web) = (spec.clone(), key("app/web").service);
+    pinned.services.get_mut(&web).unwrap().container.image.reference = "web:pinned".to_owned();
+    let expected_revision = cluster.state.stacks[&spec.name].revision;
+    cluster.must(Command::EditStack {
+        spec: Box::new(pinned.clone()),
+        expected_revision,
+        service: Some(web),
+        force: false,
+    });
+    assert!(waits(&cluster));
+    pinned.services.values_mut().for_each(|service| service.labels.extend([("in".to_owned(), "file".to_owned())]));
+    cluster.deploy(pinned);
+    assert!(!waits(&cluster));
+}

@@ -25,6 +25,19 @@ pub fn is_rolled_back(service: &Service, requested: &ServiceSpec) -> bool {
         || *service.spec != ServiceSpec { ports: service.spec.ports.clone(), ..requested.clone() }
 }
 
+/// The new count, if that is all that a client changes of a service that was rolled back. Its stack still has the failed version, so an
+/// edit would be a release.
+pub fn scaling_of_rolled_back(state: &State, key: &ServiceKey, new: &docker::ServiceSpec) -> Option<u32> {
+    let (service, stack) = state.services.get(key).zip(state.stacks.get(&key.stack))?;
+    (is_rolled_back(service, stack.spec.services.get(&key.service)?) && !service.spec.mode.is_job()).then_some(())?;
+    let mut edited = StackSpec::clone(&stack.spec);
+    let is_forced = super::accept::put(state, &mut edited, &key.service, new).ok()?;
+    let edited = edited.services.remove(&key.service)?;
+    let count = edited.mode.slots().filter(|count| Some(*count) != service.spec.mode.slots())?;
+    (!is_forced && edited == ServiceSpec { mode: service.spec.mode.with_slots(count)?, ..(*service.spec).clone() })
+        .then_some(count)
+}
+
 /// Puts a service's previous specification into its stack.
 pub fn roll_back(state: &State, stack: &mut StackSpec, key: &ServiceKey) -> Result<(), SwarmError> {
     let none = || SwarmError::Invalid(format!("service {key} does not have a previous spec"));

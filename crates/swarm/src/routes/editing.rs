@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use axum::extract::{ConnectInfo, FromRequestParts};
 use axum::http::request::Parts;
+use stack_api::bodies::ScaleRequest;
 use stack_api::routes;
-use stack_controller::service::changes::{ServiceUpdate, update_service};
+use stack_controller::service::changes::{self, ServiceUpdate, update_service};
 use stack_controller::service::{Actor, Deadline};
 use stack_docker_api::{ApiError, ClusterError, ConnectionState};
 use stack_model::{RegistryCredential, ServiceKey, ServiceName, StackName, StackSpec};
@@ -58,6 +59,13 @@ pub async fn roll_back(
     let (last_change, deadline) = (&*editor.connection.last_change, Deadline::after(TIMEOUT));
     let update = ServiceUpdate { stack, service, login: None, is_rollback: true, last_change, deadline };
     commit(swarm, editor, update, change).await
+}
+
+pub async fn scale(swarm: &Swarm, editor: &Editor, key: &ServiceKey, count: u32) -> Result<Vec<String>, ApiError> {
+    let request = swarm.begin(&editor.actor, routes::SCALE).await?;
+    let body = ScaleRequest { replicas: [(key.clone(), count)].into() };
+    let written = changes::scale(&request, body).await.map_err(cluster_error)?;
+    Ok([written.data_warnings, written.warnings].concat())
 }
 
 async fn commit(

@@ -13,7 +13,7 @@ use stack_model::node::PROTOCOL_0_3;
 use stack_model::{RegistryCredential, ServiceKey, StackName, StackSpec};
 use stack_planner::state::State as ClusterState;
 
-use super::editing::{Editor, edit, roll_back};
+use super::editing::{Editor, edit, roll_back, scale};
 use super::{Manager, in_sequence};
 use crate::Swarm;
 use crate::SwarmError;
@@ -173,6 +173,8 @@ pub async fn update(
     };
     let about_data = if rolls_back {
         roll_back(&swarm, &editor, key, change).await?
+    } else if let Some(count) = previous::scaling_of_rolled_back(&snapshot.state, key, &requested) {
+        scale(&swarm, &editor, key, count).await?
     } else {
         edit(&swarm, &editor, (&key.stack, Some(&key.service)), registry_login(&headers, &requested), change).await?
     };
@@ -195,7 +197,7 @@ pub async fn remove(
     let (key, _) = find(&snapshot.state, &name)?;
     // The response has no place for a warning.
     if migrations::running(&snapshot.state, snapshot.state.tasks_of(key)).is_some() {
-        let remedy = format!("wait for it, or end it first with `stack rollout abort {}`", key.stack);
+        let remedy = format!("wait for it, or end it first with `stack stop {key}`");
         return Err(SwarmError::Conflict(format!("this would interrupt the migration {key}: {remedy}")).into());
     }
     swarm.departed.note(&snapshot.state, &key.stack);
