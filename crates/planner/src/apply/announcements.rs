@@ -231,6 +231,10 @@ impl Changed {
     }
 
     fn by_nodes(&mut self, before: &State, state: &State) {
+        if let Some(found) = before.reconciliation.as_ref().filter(|_| state.controllers_support(PROTOCOL_0_4)) {
+            let reported = found.pending.iter().filter(|node| !state.is_pending(**node));
+            self.networks.extend(reported.flat_map(|node| networks_of(state, *node)).map(|(name, _)| name.clone()));
+        }
         for difference in before.nodes.diff(&state.nodes) {
             match difference {
                 DiffItem::Add(id, _) => {

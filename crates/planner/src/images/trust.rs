@@ -95,30 +95,6 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_rule_covers_every_spelling_of_its_images() {
-        for (pattern, name, is_covered) in [
-            ("team/*", "docker.io/team/app", true),
-            ("team/*", "ghcr.io/team/app", false),
-            ("nginx", "docker.io/library/nginx", true),
-            ("docker.io/nginx", "docker.io/library/nginx", true),
-            ("docker.io/*", "docker.io/team/app", true),
-            ("index.docker.io/team/app:*", "docker.io/team/app", true),
-            ("r.example:5000/app", "r.example:5000/app", true),
-            ("r.example:5000*", "r.example:5000/app", true),
-            ("r.example:5000/app", "docker.io/library/app", false),
-        ] {
-            let mut state = State::default();
-            let rule = TrustRule { key: String::new(), images: vec![pattern.to_owned()], created_at: Timestamp(0) };
-            state.images.trust.insert("rule".to_owned(), rule);
-            assert_eq!(check_pattern(pattern), Ok(()));
-            assert_eq!(rules_for(&state, name).len(), usize::from(is_covered), "{pattern} {name}");
-        }
-        for pattern in ["", "team/app:1", "team/App", "https://ghcr.io/*", "ghcr.io", "team/", "a,b", "team/app?"] {
-            assert!(check_pattern(pattern).is_err(), "{pattern}");
-        }
-    }
-
-    #[test]
     fn patterns_match_whole_names() {
         for (pattern, name, fits) in [
             ("docker.io/team/app", "docker.io/team/app", true),

@@ -1,5 +1,7 @@
 //! Pure. The document of an overlay network: all members, for its hosts.
 
+use std::collections::BTreeSet;
+
 use stack_model::node::{PROTOCOL_0_2, PROTOCOL_0_4};
 use stack_model::{
     DesiredState, EndpointState, NetworkDocument, NetworkEndpoint, NetworkGuest, NetworkHost, NetworkService, NodeId,
@@ -11,10 +13,14 @@ use crate::networks::publishing::{endpoint_ports, published};
 use crate::networks::standalone::StandaloneContainer;
 use crate::state::State;
 
-fn endpoint_state(state: &State, task: &Task) -> EndpointState {
+/// `confirmed` are the services with a task that is known to serve. After a restore, their tasks on awaited hosts get no new
+/// connections: such a host may be lost, and counts as ready for ten minutes.
+fn endpoint_state(state: &State, task: &Task, confirmed: &BTreeSet<&ServiceKey>) -> EndpointState {
+    let is_doubtful = confirmed.contains(&task.service) && state.is_pending(task.node);
     let reachable = state.nodes.get(&task.node).is_some_and(|node| node.readiness == Readiness::Ready);
     match task.desired {
         DesiredState::Stopped => EndpointState::Draining,
+        DesiredState::Running if task.status.ready && reachable && is_doubtful => EndpointState::Draining,
         DesiredState::Running if task.status.ready && reachable => EndpointState::Serving,
         DesiredState::Running => EndpointState::NotReady,
     }
@@ -53,8 +59,13 @@ pub fn network_document(state: &State, name: &str) -> Option<NetworkDocument> {
     let protocol = network.hosts.keys().filter_map(|node| Some(state.nodes.get(node)?.description.protocol)).min();
     let [has_task_names, has_task_ports] =
         [PROTOCOL_0_2, PROTOCOL_0_4].map(|needed| protocol.is_none_or(|all| all >= needed));
-    let tasks = network.tasks.keys().filter_map(|id| state.tasks.get(id));
-    let serving = tasks.filter(|task| endpoint_state(state, task) == EndpointState::Serving);
+    let tasks = || network.tasks.keys().filter_map(|id| state.tasks.get(id));
+    let mut confirmed = BTreeSet::new();
+    if state.reconciliation.is_some() && state.controllers_support(PROTOCOL_0_4) {
+        let serves = |task: &&Task| task.is_active() && task.status.ready && state.is_up(task.node);
+        confirmed.extend(tasks().filter(serves).map(|task| &task.service));
+    }
+    let serving = tasks().filter(|task| endpoint_state(state, task, &confirmed) == EndpointState::Serving);
     let accepted = serving
         .flat_map(|task| {
             task.spec.watched_ports().map(|(port, _)| port).filter(|port| task.listens_for(*port) == Some(true))
@@ -67,7 +78,7 @@ pub fn network_document(state: &State, name: &str) -> Option<NetworkDocument> {
             slot: task.slot,
             node: task.node,
             addresses: network.addresses(*number),
-            state: endpoint_state(state, task),
+            state: endpoint_state(state, task, &confirmed),
             names: if has_task_names { own_name(state, *id, task).into_iter().collect() } else { Vec::new() },
             published: endpoint_ports(state, name, task, &accepted).filter(|_| has_task_ports),
         };

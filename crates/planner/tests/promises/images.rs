@@ -4,12 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use proptest::prelude::*;
-use stack_model::{Availability, Digest, ManifestSummary, Milliseconds, NodeId, Readiness};
+use stack_model::{Availability, Digest, ManifestSummary, Milliseconds, NodeId, Readiness, Timestamp};
+use stack_planner::images::trust::{TrustRule, check_pattern, rules_for};
 use stack_planner::images::{
     ImageTarget, NewManifest, borrows, copies_of, names_of_path, needed_only_on, path_of_name, place, tagged,
     unfinished,
 };
-use stack_planner::{Command, Rejected};
+use stack_planner::{Command, Rejected, State};
 use stack_testkit::cluster::{Cluster, node};
 use stack_testkit::specs::{service, stack};
 
@@ -357,4 +358,28 @@ fn a_copy_that_has_moved_since_a_backup_survives_the_restore() {
     cluster.must(Command::ReportCopies { node: node(2), present: [digest("first")].into() });
     assert!(copies_of(&cluster.state, node(2)).contains_key(&digest("first")));
     assert_eq!(needed_only_on(&cluster.state, Some(node(2))), ["team/app:1".to_owned()].into());
+}
+
+#[test]
+fn a_trust_rule_covers_every_spelling_of_its_images() {
+    for (pattern, name, is_covered) in [
+        ("team/*", "docker.io/team/app", true),
+        ("team/*", "ghcr.io/team/app", false),
+        ("nginx", "docker.io/library/nginx", true),
+        ("docker.io/nginx", "docker.io/library/nginx", true),
+        ("docker.io/*", "docker.io/team/app", true),
+        ("index.docker.io/team/app:*", "docker.io/team/app", true),
+        ("r.example:5000/app", "r.example:5000/app", true),
+        ("r.example:5000*", "r.example:5000/app", true),
+        ("r.example:5000/app", "docker.io/library/app", false),
+    ] {
+        let mut state = State::default();
+        let rule = TrustRule { key: String::new(), images: vec![pattern.to_owned()], created_at: Timestamp(0) };
+        state.images.trust.insert("rule".to_owned(), rule);
+        assert_eq!(check_pattern(pattern), Ok(()));
+        assert_eq!(rules_for(&state, name).len(), usize::from(is_covered), "{pattern} {name}");
+    }
+    for pattern in ["", "team/app:1", "team/App", "https://ghcr.io/*", "ghcr.io", "team/", "a,b", "team/app?"] {
+        assert!(check_pattern(pattern).is_err(), "{pattern}");
+    }
 }

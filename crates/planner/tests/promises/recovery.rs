@@ -9,7 +9,7 @@ use stack_model::spec::NetworkAttachment;
 use stack_model::{DesiredState, EndpointState, HostState, NodeId, Phase, Report, StackSpec, Timestamp};
 use stack_planner::apply::recovery::recover_without_controllers;
 use stack_planner::ingress::IngressChange;
-use stack_planner::{Command, Entry, apply, assignment, network_document};
+use stack_planner::{Command, Entry, State, apply, assignment, network_document};
 use stack_testkit::cluster::{Cluster, node};
 use stack_testkit::specs::{service, stack};
 
@@ -59,15 +59,35 @@ fn restored(old: &StackSpec, new: &StackSpec, order: [u64; 2]) -> Cluster {
     let lost = std::mem::replace(&mut cluster.state, backup);
     recover_without_controllers(&mut cluster.state, cluster.now, None);
     for node in order.map(node) {
-        let assignment = assignment(&lost, node);
-        let tasks = lost.tasks_on(node).map(|task| (task.id, task.status.clone())).collect();
-        let report = Report { node, generation: assignment.generation, tasks, inventory: None };
-        let of_network = |name: &String| (name.clone(), network_document(&lost, name).unwrap().services);
-        let services: BTreeMap<_, _> = assignment.networks.keys().map(of_network).collect();
-        cluster.must(Command::Reconcile { host: Box::new(HostState { assignment, services, report }) });
+        cluster.must(first_report(&lost, node));
     }
     cluster.settle_over_time();
     cluster
+}
+
+/// What a host of the cluster `lost` tells the restored one.
+fn first_report(lost: &State, node: NodeId) -> Command {
+    let assignment = assignment(lost, node);
+    let tasks = lost.tasks_on(node).map(|task| (task.id, task.status.clone())).collect();
+    let report = Report { node, generation: assignment.generation, tasks, inventory: None };
+    let of_network = |name: &String| (name.clone(), network_document(lost, name).unwrap().services);
+    let services: BTreeMap<_, _> = assignment.networks.keys().map(of_network).collect();
+    Command::Reconcile { host: Box::new(HostState { assignment, services, report }) }
+}
+
+#[test]
+fn tasks_of_awaited_hosts_get_connections_only_while_no_other_serves() {
+    let mut cluster = deployed(2, stack("app", [("web", service("web").replicas(2).publish(80, Some(8080)))]));
+    let lost = cluster.state.clone();
+    recover_without_controllers(&mut cluster.state, cluster.now, None);
+    let mut known = 0;
+    for (reports, expected) in [(None, vec![1, 2]), (Some(2), vec![2]), (Some(1), vec![1, 2])] {
+        reports.map(|number| cluster.must(first_report(&lost, node(number))));
+        let document = network_document(&cluster.state, cluster.state.networks.keys().next().unwrap()).unwrap();
+        let serving = document.endpoints.values().filter(|task| task.state == EndpointState::Serving);
+        assert_eq!(BTreeSet::from_iter(serving.map(|task| task.node)), expected.into_iter().map(node).collect());
+        assert!(std::mem::replace(&mut known, document.generation) < document.generation);
+    }
 }
 
 #[test]
