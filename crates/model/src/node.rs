@@ -141,6 +141,9 @@ pub struct NodeDescription {
     /// Recorded only once all controllers support [`PROTOCOL_0_3`].
     #[serde(default, skip_serializing_if = "Capacity::is_empty")]
     pub capacity: Capacity,
+    /// The host is about to stop its containers, for a reboot or power-off.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub shutting_down: bool,
 }
 
 /// A host's announcement of its keys for encrypted networks.

@@ -237,6 +237,9 @@ pub async fn run(configuration: Configuration) -> Result<Ending, Failure> {
     if with_host {
         tracing::info!("the host is shutting down; stopping containers");
         shutdown::ask_for_time(STOP_TIMEOUT);
+        if let Some(session) = daemon.session().await {
+            session.leave_load_balancing().await;
+        }
     } else {
         tracing::info!("stackd is stopping; containers keep running");
     }

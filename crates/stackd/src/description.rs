@@ -51,6 +51,7 @@ pub fn describe(configuration: &Configuration) -> NodeDescription {
         registry: configuration.registry_server.listen.map(|address| address.port()),
         registry_names: crate::registry::certificate_names(&configuration.registry_server),
         encryption: None,
+        shutting_down: false,
         capacity: crate::capacity::with_devices(
             configuration.capacity.clone(),
             stack_engine::cdi::read(&configuration.cdi_directories).names(),

@@ -213,7 +213,10 @@ impl Ingress {
             let Some(target) = applied.wait_for(Option::is_some).await.ok().and_then(|target| target.clone()) else {
                 return;
             };
-            let document = Arc::clone(&documents.borrow_and_update());
+            let mut document = Arc::clone(&documents.borrow_and_update());
+            if session.is_shutting_down() {
+                Arc::make_mut(&mut document).is_drained = true;
+            }
             let outcome = if document.routes.is_empty() {
                 // Without any document, it is unknown whether a running proxy is still needed.
                 let is_known = document.generation > 0 || sent.pid.is_some();

@@ -4,6 +4,7 @@
 //! ledger and send the latest report.
 
 mod leader;
+mod shutdown;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -33,6 +34,7 @@ use tokio_util::sync::CancellationToken;
 
 pub use self::leader::Connect;
 use self::leader::{Leader, WATCH_TIMEOUT};
+use self::shutdown::Shutdown;
 use crate::network::encryption::KeyRing;
 use crate::network::standalone::StandaloneContainers;
 use crate::reconcile::Contact;
@@ -131,6 +133,7 @@ pub struct Session {
     older_leader: Mutex<Option<Instant>>,
     /// The node's controller role, as of the last heartbeat.
     seat: watch::Sender<Option<Seat>>,
+    shutdown: watch::Sender<Shutdown>,
 }
 
 impl Session {
@@ -167,6 +170,7 @@ impl Session {
             has_leader: AtomicBool::new(false),
             older_leader: Mutex::default(),
             seat: watch::Sender::new(None),
+            shutdown: watch::Sender::new(Shutdown::No),
         }
     }
 
@@ -242,6 +246,7 @@ impl Session {
             let mut description = self.config.description.clone();
             description.routes.clone_from(&routes.borrow_and_update());
             description.encryption = Some(self.keys.announced());
+            description.shutting_down = self.is_shutting_down();
             let (node, address, incarnation) = (self.config.node, self.config.address, self.incarnation());
             let request = RegisterRequest { node, address, description, life: incarnation };
             let registered: Result<RegisterResponse, _> =
@@ -255,12 +260,16 @@ impl Session {
                     self.admitted.send_replace(true);
                     tracing::info!(node = %self.config.node, "registered with the leader");
                     self.learn(&response.controllers);
+                    if request.description.shutting_down {
+                        self.shutdown.send_replace(Shutdown::Announced);
+                    }
                     let every = Duration::from_millis(response.heartbeat_milliseconds.clamp(50, 60_000));
                     tokio::select! {
                         () = self.beat(every, request.life.is_none()) => {}
                         // The host's description has changed.
                         _ = keys.changed() => {}
                         Ok(()) = routes.changed() => {}
+                        () = self.until_shutdown(Shutdown::Requested) => {}
                         () = tokio::time::sleep(CAPACITY_INTERVAL), if !request.description.capacity.is_empty() => {}
                     }
                 }
@@ -485,7 +494,7 @@ impl Session {
             let Some(update) = update else { continue };
             known = update.networks.clone();
             self.networks.hear(&update.networks, update.documents, update.revision);
-            let desired = self.networks.wanted();
+            let desired = self.for_next_start(self.networks.wanted());
             self.ledger.change(|ledger| ledger.set_networks(desired)).await;
             // Most changes take milliseconds: the next request then acknowledges them.
             let done = in_force.wait_for(|state| state.revision >= update.revision);

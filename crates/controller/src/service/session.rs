@@ -101,6 +101,7 @@ pub(super) fn readable(state: &State, mut description: NodeDescription) -> NodeD
     if !state.controllers_support(PROTOCOL_0_3) {
         description.capacity = Capacity::default();
     }
+    description.shutting_down &= state.controllers_support(PROTOCOL_0_4);
     description
 }
 

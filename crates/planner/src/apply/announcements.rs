@@ -73,10 +73,10 @@ fn published(service: &Service) -> (&TaskSpec, EndpointMode, bool, &[PublishedPo
 }
 
 /// The node fields that appear in network documents.
-fn neighbour(node: &Node) -> (IpAddr, Option<u32>, u32, Option<&NodeEncryption>, bool) {
+fn neighbour(node: &Node) -> (IpAddr, Option<u32>, u32, Option<&NodeEncryption>, [bool; 2]) {
     let description = &node.description;
-    let is_ready = node.readiness == Readiness::Ready;
-    (node.address.ip(), description.mtu, description.protocol, description.encryption.as_ref(), is_ready)
+    let status = [node.readiness == Readiness::Ready, description.shutting_down];
+    (node.address.ip(), description.mtu, description.protocol, description.encryption.as_ref(), status)
 }
 
 impl Changed {

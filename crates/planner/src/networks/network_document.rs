@@ -13,16 +13,21 @@ use crate::networks::publishing::{endpoint_ports, published};
 use crate::networks::standalone::StandaloneContainer;
 use crate::state::State;
 
-/// `confirmed` are the services with a task that is known to serve. After a restore, their tasks on awaited hosts get no new
-/// connections: such a host may be lost, and counts as ready for ten minutes.
-fn endpoint_state(state: &State, task: &Task, confirmed: &BTreeSet<&ServiceKey>) -> EndpointState {
-    let is_doubtful = confirmed.contains(&task.service) && state.is_pending(task.node);
+/// Whether a task that counts as ready may be gone before the leader knows: its host shuts down, or is awaited after a restore.
+fn is_doubtful(state: &State, task: &Task) -> bool {
+    state.nodes.get(&task.node).is_some_and(|node| node.description.shutting_down)
+        || (state.is_pending(task.node) && state.controllers_support(PROTOCOL_0_4))
+}
+
+/// `assured` are the services with a serving task that is not doubtful. Their doubtful ones get no new connections.
+fn endpoint_state(state: &State, task: &Task, assured: &BTreeSet<&ServiceKey>) -> EndpointState {
     let reachable = state.nodes.get(&task.node).is_some_and(|node| node.readiness == Readiness::Ready);
     match task.desired {
-        DesiredState::Stopped => EndpointState::Draining,
-        DesiredState::Running if task.status.ready && reachable && is_doubtful => EndpointState::Draining,
-        DesiredState::Running if task.status.ready && reachable => EndpointState::Serving,
-        DesiredState::Running => EndpointState::NotReady,
+        DesiredState::Running if !(task.status.ready && reachable) => EndpointState::NotReady,
+        DesiredState::Running if !(assured.contains(&task.service) && is_doubtful(state, task)) => {
+            EndpointState::Serving
+        }
+        DesiredState::Running | DesiredState::Stopped => EndpointState::Draining,
     }
 }
 
@@ -60,12 +65,9 @@ pub fn network_document(state: &State, name: &str) -> Option<NetworkDocument> {
     let [has_task_names, has_task_ports] =
         [PROTOCOL_0_2, PROTOCOL_0_4].map(|needed| protocol.is_none_or(|all| all >= needed));
     let tasks = || network.tasks.keys().filter_map(|id| state.tasks.get(id));
-    let mut confirmed = BTreeSet::new();
-    if state.reconciliation.is_some() && state.controllers_support(PROTOCOL_0_4) {
-        let serves = |task: &&Task| task.is_active() && task.status.ready && state.is_up(task.node);
-        confirmed.extend(tasks().filter(serves).map(|task| &task.service));
-    }
-    let serving = tasks().filter(|task| endpoint_state(state, task, &confirmed) == EndpointState::Serving);
+    let serves = |task: &&Task| endpoint_state(state, task, &BTreeSet::new()) == EndpointState::Serving;
+    let assured = tasks().filter(serves).filter(|task| !is_doubtful(state, task)).map(|task| &task.service).collect();
+    let serving = tasks().filter(|task| endpoint_state(state, task, &assured) == EndpointState::Serving);
     let accepted = serving
         .flat_map(|task| {
             task.spec.watched_ports().map(|(port, _)| port).filter(|port| task.listens_for(*port) == Some(true))
@@ -78,7 +80,7 @@ pub fn network_document(state: &State, name: &str) -> Option<NetworkDocument> {
             slot: task.slot,
             node: task.node,
             addresses: network.addresses(*number),
-            state: endpoint_state(state, task, &confirmed),
+            state: endpoint_state(state, task, &assured),
             names: if has_task_names { own_name(state, *id, task).into_iter().collect() } else { Vec::new() },
             published: endpoint_ports(state, name, task, &accepted).filter(|_| has_task_ports),
         };

@@ -388,3 +388,18 @@ fn tasks_on_a_down_host_get_no_new_connections() {
     let serving: Vec<_> = document.serving(&key("app/web")).map(|endpoint| endpoint.node).collect();
     assert_eq!(serving, [node(1)]);
 }
+
+#[test]
+fn a_host_that_shuts_down_keeps_only_the_connections_that_no_other_can_take() {
+    let mut cluster = crate::releases::deployed(2, stack("app", [("web", service("web").replicas(2))]));
+    let mut known = 0;
+    for (number, shutting_down, expected) in [(1, true, vec![2]), (2, true, vec![1, 2]), (1, false, vec![1])] {
+        let host = cluster.state.nodes[&node(number)].clone();
+        let description = NodeDescription { shutting_down, ..host.description };
+        cluster.must(Command::DescribeNode { id: host.id, address: host.address, description });
+        let document = network_document(&cluster.state, cluster.state.networks.keys().next().unwrap()).unwrap();
+        let serving = document.endpoints.values().filter(|task| task.state == EndpointState::Serving);
+        assert_eq!(BTreeSet::from_iter(serving.map(|task| task.node)), expected.into_iter().map(node).collect());
+        assert!(std::mem::replace(&mut known, document.generation) < document.generation);
+    }
+}

@@ -1,5 +1,8 @@
 //! Requests to one host during every planned change.
 
+use std::fs::Permissions;
+use std::os::unix::fs::PermissionsExt as _;
+use std::process::Command;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
 
@@ -131,4 +134,46 @@ fn no_request_fails_during_updates_drains_restarts_and_upgrades() {
 #[test]
 fn none_of_100000_requests_fails() {
     no_request_fails(100_000);
+}
+
+#[test]
+fn no_request_fails_while_a_host_shuts_down() {
+    // To this `stackd`, every SIGTERM comes from a systemd that shuts the host down.
+    let directory = tempfile::tempdir().unwrap();
+    let start = "mount -t tmpfs none /run && mkdir -p /run/systemd/system && PATH=${0%/*}:$PATH exec";
+    let stackd = format!("{start} '{}' \"$@\"", programs().join("stackd").display());
+    for (name, script) in [("stackd", stackd.as_str()), ("systemctl", "echo stopping")] {
+        std::fs::write(directory.path().join(name), format!("#!/bin/sh\n{script}\n")).unwrap();
+        std::fs::set_permissions(directory.path().join(name), Permissions::from_mode(0o755)).unwrap();
+    }
+    std::os::unix::fs::symlink(programs().join("stack-shim"), directory.path().join("stack-shim")).unwrap();
+    let cluster = cluster(3, 1, &["--stackd", directory.path().join("stackd").to_str().unwrap()]);
+    let policy = "{replicas: 2, placement: {constraints: ['node.hostname != node3'], max_replicas_per_node: 1}}";
+    deploy_ok(&cluster, &shop("1", policy, &["{host: shop.test, port: 8080, tls: none}"], "    ports: ['8081:8080']"));
+    let health = || curl(&cluster, "node2", &["http://any.test/.well-known/stack-health"]);
+    let load = Load::default();
+    std::thread::scope(|scope| {
+        let _stop = Stop(&load);
+        for url in ["http://shop.test/cgi-bin/slow", "http://shop.test:8081/cgi-bin/slow"].repeat(2) {
+            let (cluster, load) = (&cluster, &load);
+            scope.spawn(move || {
+                load.run(|| {
+                    Some(curl(cluster, "node3", &["-d", "x", url])).filter(|page| page != "slow").map_or(Ok(1), Err)
+                });
+            });
+        }
+        let pid = cluster.host("node2").pid;
+        assert!(Command::new("kill").arg(pid.unwrap().to_string()).status().unwrap().success());
+        cluster.wait("a failing health URL", || health().contains("drained").then_some(()).ok_or(()));
+        cluster.wait("the end of the daemon", || (cluster.host("node2").pid != pid).then_some(()).ok_or(()));
+    });
+    assert_eq!(load.failures.into_inner().unwrap(), Vec::<String>::new());
+    assert!(load.requests.into_inner() > 0);
+
+    // Its own task is the only one, and no leader says so.
+    cluster.dev(&["kill", "node1"]);
+    cluster.dev(&["restart", "node2"]);
+    cluster.wait("a working health URL", || Some(health()).filter(|page| page != "ok").map_or(Ok(()), Err));
+    assert_eq!(curl(&cluster, "node2", &["http://shop.test/"]), "1");
+    cluster.down();
 }
