@@ -363,3 +363,14 @@ pub struct ImageQuery {
     /// A name, a digest, or an id prefix.
     pub reference: String,
 }
+
+/// `PUT /v1/cluster/encryption`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct EncryptionRequest {
+    /// Whether overlay networks are encrypted by default.
+    pub encrypted: bool,
+    /// Networks outside of stack files to decrypt as well. Otherwise they stay encrypted.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub decrypt: BTreeSet<String>,
+}

@@ -72,6 +72,15 @@ pub struct LocalView {
     pub started_at: Timestamp,
 }
 
+/// The response to `PUT /v1/cluster/encryption`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct EncryptionView {
+    /// The networks that hosts now convert.
+    pub converted: Vec<String>,
+    /// Those that keep a setting of their own.
+    pub kept: Vec<String>,
+}
+
 /// `GET /v1/cluster/tokens`.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct TokensView {

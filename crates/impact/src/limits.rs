@@ -85,6 +85,7 @@ pub fn check(state: &State, command: &Command) -> Result<(), Rejected> {
         | Command::ChangeCertificate { .. }
         | Command::Initialize { .. }
         | Command::RotateToken { .. }
+        | Command::SetEncryption { .. }
         | Command::RemoveStack { .. }
         | Command::Rollout { .. }
         | Command::RunJob { .. }

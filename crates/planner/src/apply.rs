@@ -248,6 +248,10 @@ fn execute(state: &mut State, entry: Entry, command: Command) -> Result<Applied,
             networks::put_standalone(state, &name, spec)?;
             Ok(changed(state))
         }
+        Command::SetEncryption { encrypted, networks } => {
+            networks::encryption::set(state, encrypted, &networks);
+            Ok(changed(state))
+        }
         Command::RemoveNetwork { name } => {
             networks::remove_standalone(state, &name)?;
             Ok(changed(state))

@@ -74,6 +74,8 @@ pub enum Command {
     Initialize { identity: ClusterIdentity },
     /// Replaces a join token. Hosts that joined with the old one remain members.
     RotateToken { role: NodeRole, token: Secret },
+    /// Sets whether networks are encrypted by default, and converts these while their tasks run.
+    SetEncryption { encrypted: bool, networks: BTreeSet<String> },
     /// Deploys a stack, creating it or replacing it entirely.
     PutStack {
         /// Every image must have a digest.
@@ -320,6 +322,7 @@ impl Command {
         match self {
             Self::Initialize { .. } => "initialize",
             Self::RotateToken { .. } => "rotate_token",
+            Self::SetEncryption { .. } => "set_encryption",
             Self::PutStack { .. } => "put_stack",
             Self::EditStack { .. } => "edit_stack",
             Self::Release { .. } => "release",

@@ -32,7 +32,6 @@ pub mod volumes;
 pub use apply::{Applied, apply, is_changed};
 pub use command::{Change, ClusterIdentity, Command, Entry, NewTask, Plan, Secret};
 pub use networks::encryption::acknowledged_announcement;
-pub use networks::network_document::network_document;
 pub use networks::standalone::{Admission, DeclarationId, StandaloneContainer, are_as_declared, attachment_responses};
 pub use networks::{Network, is_acknowledgement_awaited};
 pub use plan::incremental::Planner;

@@ -6,11 +6,10 @@
 
 pub(crate) mod adoption;
 pub mod dns_names;
-pub(crate) mod encryption;
+pub mod encryption;
 mod index;
-pub(crate) mod network_document;
 pub mod ports;
-pub(crate) mod publishing;
+pub mod publishing;
 mod quarantine;
 pub(crate) mod standalone;
 pub(crate) mod subnets;
@@ -98,7 +97,8 @@ impl Network {
     }
 
     /// The IPv4 subnets, or none if there is only one, which hosts derive from their address.
-    pub(crate) fn grown_subnets(&self) -> Vec<IpNet> {
+    #[must_use]
+    pub fn grown_subnets(&self) -> Vec<IpNet> {
         self.ranges().copied().filter(|_| !self.added_subnets.is_empty()).collect()
     }
 

@@ -13,6 +13,7 @@ use serde_json::Value;
 use stack_testenv::namespaced::{NamespacedCluster, text};
 
 use crate::container::{addresses, asked, enter, pid};
+use crate::networks::on_host;
 use crate::{cluster, failover_cluster};
 
 /// The marker to look for in captured traffic.
@@ -289,5 +290,58 @@ networks:
         assert_ne!(before["keys"][0], after["keys"][0]);
     }
     assert!(done.load(Ordering::Relaxed) > 1000, "{done:?} lines");
+    cluster.down();
+}
+
+#[test]
+fn networks_are_converted_under_running_tasks_unless_a_firewall_drops_the_tunnels() {
+    let cluster = cluster(2, 1, &[]);
+    let host = daemon(&cluster, "node2");
+    let path = cluster.file("vault.yml", &file(false).replace(", x-stack-encrypted: false", ""));
+    cluster.stack_ok(&["deploy", &path]);
+    cluster.stack_ok(&["network", "create", "outside"]);
+    let (clients, servers) = (cluster.wait_ready("vault/client", 2), cluster.wait_ready("vault/web", 2));
+    let all =
+        cluster.wait("the tasks", || addresses(&clients[0], "tasks.web").ok().filter(|all| all.len() == 4).ok_or(()));
+    let is_plain = || has(&captured(host, || all_ask(&cluster, &clients, &all)), SECRET);
+    let encrypted = || {
+        ["vault_inner", "outside"].map(|name| inspected(&cluster, &["network", "inspect", name])["encrypted"] == true)
+    };
+    let nft = stack_testenv::command("nft").get_program().to_str().unwrap().to_owned();
+    let nft = |rules: &str| on_host(&cluster, "node2", &[&nft, rules]).unwrap();
+
+    nft("table inet wall { chain in { type filter hook input priority 0; udp dport 4794-4795 drop; }; }");
+    let blocked = cluster.stack(&["cluster", "encrypt-networks"]);
+    assert!(
+        blocked.status.code() == Some(1) && text(&blocked).contains("UDP ports of WireGuard"),
+        "{}",
+        text(&blocked)
+    );
+    assert_eq!((is_plain(), encrypted()), (true, [false, false]));
+    nft("delete table inet wall");
+
+    // Its request is incomplete until after the conversion.
+    let remote = servers.iter().find(|server| server["node"] != clients[0]["node"]).unwrap();
+    let name = format!("vault_web.{}", remote["id"].as_str().unwrap());
+    let (client, address) = (pid(&clients[0]), *addresses(&clients[0], &name).unwrap().first().unwrap());
+    let connect = move || {
+        enter(client);
+        std::net::TcpStream::connect((address, 8080)).unwrap()
+    };
+    let mut connection = std::thread::spawn(connect).join().unwrap();
+    connection.write_all(b"GET / HTTP/1.0\r\n").unwrap();
+    cluster.stack_ok(&["cluster", "encrypt-networks"]);
+    let mut response = String::new();
+    connection.write_all(format!("{}\r\n", format!("Padding: {}\r\n", "x".repeat(500)).repeat(8)).as_bytes()).unwrap();
+    connection.read_to_string(&mut response).unwrap();
+    assert!(response.contains(SECRET), "{response}");
+    cluster.stack_ok(&["deploy", &path]);
+    assert_eq!((is_plain(), encrypted()), (false, [true, true]));
+
+    let back = text(&cluster.stack(&["cluster", "encrypt-networks", "--off"]));
+    assert!(back.contains("network outside has a setting of its own"), "{back}");
+    assert_eq!((is_plain(), encrypted()), (true, [false, true]));
+    let pids = |tasks: &[Value]| BTreeSet::from_iter(tasks.iter().map(pid));
+    assert_eq!(pids(&cluster.wait_ready("vault/web", 2)), pids(&servers));
     cluster.down();
 }

@@ -295,6 +295,10 @@ impl Networks {
                         .assigned
                         .keys()
                         .filter_map(|name| target.whole(name))
+                        // A conversion arrives in two parts.
+                        .filter(|(assigned, document)| {
+                            document.hosts.values().any(|host| !host.keys.is_empty()) == assigned.encrypted
+                        })
                         .map(|(_, document)| (document.name.clone(), document.generation))
                         .collect(),
                     revision: target.revision,

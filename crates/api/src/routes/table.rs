@@ -19,9 +19,10 @@ use crate::alerts::{AlertsView, ReceiverView, ResourceReport, SilenceRequest, St
 use crate::backups::{BackupTargetRequest, RestoredImagesView, StoredBackupView, VerifiedBackupView};
 use crate::bodies::{
     AuthorizeRequest, CertificateRequest, CertificateResponse, CheckImagesRequest, CreateFileRequest,
-    CreateImageTokenRequest, DeployRequest, ImageQuery, ImportQuery, InitRequest, JoinClusterRequest, JoinRequest,
-    JoinResponse, LogQuery, PruneImagesRequest, PullRequest, PutNetworkRequest, RemoveNodeQuery, RestartRequest,
-    ScaleRequest, SetRegistryRequest, SetTrustRequest, StackQuery, StatusQuery, TaskQuery, UpdateNodeRequest,
+    CreateImageTokenRequest, DeployRequest, EncryptionRequest, ImageQuery, ImportQuery, InitRequest,
+    JoinClusterRequest, JoinRequest, JoinResponse, LogQuery, PruneImagesRequest, PullRequest, PutNetworkRequest,
+    RemoveNodeQuery, RestartRequest, ScaleRequest, SetRegistryRequest, SetTrustRequest, StackQuery, StatusQuery,
+    TaskQuery, UpdateNodeRequest,
 };
 use crate::builds::{
     AgentAnswer, BuildCacheView, BuildContextView, BuildFilesView, BuildImageRequest, BuildLine, KeptImageView,
@@ -61,10 +62,10 @@ use crate::tasks::{
 };
 use crate::usage_history::{HostHistory, HostHistoryRequest, HostLoad, NodeLoad, UsageHistoryQuery, UsageHistoryView};
 use crate::views::{
-    CheckedView, ClusterImageView, ClusterView, DeployResponse, FileView, HistoryView, HostNetworksView,
-    ImageTokenView, ImageView, LocalView, MemberView, NetworkView, NodeView, PlanView, PrunedView, PullLine,
-    RegistryView, RemovedNodeView, ServiceView, StackDetail, StackStatus, StackView, TaskView, TokensView, TrustView,
-    VolumeView, Written, WrittenWithWarnings,
+    CheckedView, ClusterImageView, ClusterView, DeployResponse, EncryptionView, FileView, HistoryView,
+    HostNetworksView, ImageTokenView, ImageView, LocalView, MemberView, NetworkView, NodeView, PlanView, PrunedView,
+    PullLine, RegistryView, RemovedNodeView, ServiceView, StackDetail, StackStatus, StackView, TaskView, TokensView,
+    TrustView, VolumeView, Written, WrittenWithWarnings,
 };
 use crate::volumes::{
     BackupQuery, FetchVolumeRequest, HostBackupQuery, HostRemoveQuery, HostRestoreQuery, HostVolumeView,
@@ -204,6 +205,7 @@ routes! {
         CLUSTER_BACKUP_WITH_IMAGES = "GET" "/v1/cluster/backup/full" Admin none => (Binary), "Export the cluster state and its image blobs";
         RESTORE_IMAGES = "PUT" "/v1/cluster/backup/images" Admin (Binary) => RestoredImagesView, "Store the image blobs from a cluster backup";
         CONFIRM_UPGRADE = "POST" "/v1/cluster/confirm-upgrade" Admin none => [ConfirmedView], "Remove the pre-upgrade state backups on all hosts";
+        SET_ENCRYPTION = "PUT" "/v1/cluster/encryption" Admin EncryptionRequest => EncryptionView, "Set whether overlay networks are encrypted, and convert them";
         TOKENS = "GET" "/v1/cluster/tokens" Admin none => TokensView, "Get the join tokens";
         ROTATE_TOKEN = "POST" "/v1/cluster/tokens/{role}/rotate" Admin none => TokensView, "Replace a join token";
         STACKS = "GET" "/v1/stacks" View none => [StackView], "List stacks";

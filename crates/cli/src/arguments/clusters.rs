@@ -117,6 +117,15 @@ pub enum ClusterCommand {
         #[arg(long)]
         force: bool,
     },
+    /// Encrypt existing and future overlay networks, without stopping tasks
+    EncryptNetworks {
+        /// Turn encryption off instead. Networks outside of stack files keep it
+        #[arg(long)]
+        off: bool,
+        /// Do not check that hosts reach each other before and after
+        #[arg(long)]
+        no_verify: bool,
+    },
     /// Remove the pre-upgrade records that hosts keep for the previous release
     ConfirmUpgrade,
     /// Print the join token for hosts

@@ -8,10 +8,10 @@ use std::time::Duration;
 use stack_api::access::TemporaryTokenRequest;
 use stack_api::bodies::{InitRequest, JoinClusterRequest};
 use stack_api::routes;
-use stack_api::views::{ClusterView, LocalView, MemberView, TokensView};
+use stack_api::views::{ClusterView, LocalView, MemberView, NodeView, TokensView};
 use stack_model::NodeRole;
 
-use super::{access, ca, cluster_backup};
+use super::{access, ca, cluster_backup, encrypt_networks};
 use crate::arguments::ClusterCommand;
 use crate::context::Context;
 use crate::failure::{ExitCode, Failure};
@@ -33,6 +33,7 @@ pub async fn run(session: &Session, command: ClusterCommand) -> Result<ExitCode,
                 session.local()?.call(routes::CLUSTER_INIT, &[], None::<&()>, Some(&request), JOIN_TIMEOUT).await?;
             print_member(&member, format)?;
             if format == Format::Table {
+                describe_traffic(&session.local()?, &member, encrypt_networks).await;
                 output::hint("`stack cluster token` prints the command for joining other hosts");
             }
         }
@@ -70,6 +71,7 @@ pub async fn run(session: &Session, command: ClusterCommand) -> Result<ExitCode,
         }
         ClusterCommand::Recover { yes } => cluster_backup::recover(session, yes).await?,
         ClusterCommand::ConfirmUpgrade => return cluster_backup::confirm_upgrade(session).await,
+        ClusterCommand::EncryptNetworks { off, no_verify } => encrypt_networks::run(session, !off, !no_verify).await?,
         ClusterCommand::Leave { force } => cluster_backup::leave(session, force).await?,
         ClusterCommand::Ca { format } => ca::show(session, format).await?,
         ClusterCommand::RotateCa { detach, timeout } => ca::rotate(session, detach, timeout).await?,
@@ -164,6 +166,23 @@ fn create(
     output::progress(&format!("switched to the new cluster, context {name}"));
     output::hint("`stack node add ssh://HOST --role controller` adds hosts");
     Ok(())
+}
+
+/// Says what the firewall of a new cluster must admit.
+async fn describe_traffic(client: &stack_api::Client, member: &MemberView, is_encrypted: bool) {
+    // The cluster exists, so this must not fail the command.
+    let node: Result<NodeView, _> = client.invoke(routes::NODE, &[&member.node.to_string()], QUICK).await;
+    if let Ok(node) = node {
+        let (address, port) = (node.address.ip(), node.address.port());
+        output::note(&format!(
+            "other hosts reach this one at {address}, by default on {port}/tcp and 4792 to 4795/udp"
+        ));
+    }
+    if !is_encrypted {
+        output::note(
+            "traffic of containers between hosts is not encrypted. Outside of a private network, run `stack cluster encrypt-networks`",
+        );
+    }
 }
 
 fn read_token(path: &Path) -> Result<String, Failure> {

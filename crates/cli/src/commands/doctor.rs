@@ -14,7 +14,7 @@ use crate::output::{self, Format};
 use crate::request::Session;
 
 /// Request timeout. The checks take about 3 s, and hosts have up to 20 s to respond.
-const TIMEOUT: Duration = Duration::from_secs(30);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(30);
 const BUNDLE_TIMEOUT: Duration = Duration::from_secs(120);
 
 pub async fn run(session: &Session, arguments: &ListArguments) -> Result<ExitCode, Failure> {

@@ -26,6 +26,7 @@ mod detached;
 pub mod dev;
 mod differences;
 pub mod doctor;
+mod encrypt_networks;
 mod events;
 mod exec;
 mod exits;

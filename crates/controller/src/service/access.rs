@@ -202,6 +202,7 @@ pub(super) fn authorize_command(actor: &Actor, command: &Command) -> Result<(), 
     let is_node = |id: &NodeId| actor.is(Caller::Node) && actor.node().is_some_and(|(node, _)| node == *id);
     let is_permitted = match command {
         Command::RotateToken { .. }
+        | Command::SetEncryption { .. }
         | Command::PutStack { .. }
         | Command::EditStack { .. }
         | Command::Release { .. }

@@ -5,7 +5,7 @@ use std::cell::LazyCell;
 
 use stack_api::ErrorCode;
 use stack_impact::handovers::{self, BlockedHandover};
-use stack_impact::{copy_conflicts, migrations};
+use stack_impact::{conversion, copy_conflicts, migrations};
 use stack_model::access::ObjectKind;
 use stack_model::node::{PROTOCOL_0_2, PROTOCOL_0_3, PROTOCOL_0_4};
 use stack_model::release::ReleaseKind;
@@ -64,6 +64,8 @@ pub(super) fn check(state: &State, command: &Command, now: Timestamp) -> Result<
             let message = "this host runs an older release, which does not support users, roles and CA rotation";
             Err(Failure::new(ErrorCode::Conflict, message).with_hint("upgrade `stackd` on it first"))
         }
+        Command::SetEncryption { encrypted, .. } => conversion::obstacle(state, *encrypted)
+            .map_or(Ok(()), |(message, hint)| Err(Failure::new(ErrorCode::Conflict, message).with_hint(hint))),
         Command::AddNode { role: NodeRole::Controller, description, .. } => new_controller(state, description.protocol),
         Command::SetRole { id, raft_id } => {
             let Some(node) = state.nodes.get(id) else { return Ok(()) };

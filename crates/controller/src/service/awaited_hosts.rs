@@ -41,6 +41,7 @@ pub(super) fn check(state: &State, command: &Command) -> Result<(), Failure> {
         }
         Command::Initialize { .. }
         | Command::RotateToken { .. }
+        | Command::SetEncryption { .. }
         | Command::PutStack { .. }
         | Command::Rollout { .. }
         | Command::SetLock { .. }

@@ -4,15 +4,16 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::future::join_all;
-use stack_api::bodies::PutNetworkRequest;
+use stack_api::bodies::{EncryptionRequest, PutNetworkRequest};
 use stack_api::views::{
-    Convergence, HostNetworksView, NetworkGuestView, NetworkHostView, NetworkServiceView, NetworkTaskView, NetworkView,
-    Written,
+    Convergence, EncryptionView, HostNetworksView, NetworkGuestView, NetworkHostView, NetworkServiceView,
+    NetworkTaskView, NetworkView, Written,
 };
 use stack_api::{ErrorCode, routes};
+use stack_impact::{conversion, network_document};
 use stack_model::access::ObjectKind;
 use stack_model::{EndpointState, NetworkDocument, Node, Readiness, ServiceKey};
-use stack_planner::{Command, Network, network_document};
+use stack_planner::{Command, Network};
 
 use super::{Context, Failure, hosts};
 
@@ -73,6 +74,21 @@ pub async fn put(context: &Context, name: String, body: PutNetworkRequest) -> Re
     context.claim(ObjectKind::Network, &name).await?;
     let command = Command::PutNetwork { name, spec: body.spec };
     context.write(command).await
+}
+
+pub async fn set_encryption(context: &Context, body: EncryptionRequest) -> Result<EncryptionView, Failure> {
+    let (encrypted, mut converted) = (body.encrypted, Vec::new());
+    let (mut networks, _) = conversion::select(&*context.read().await?, encrypted, &body.decrypt);
+    loop {
+        converted.extend(networks.iter().cloned());
+        context.propose(Command::SetEncryption { encrypted, networks }).await?;
+        // A deploy may have created a network with the previous default meanwhile.
+        let (late, kept) = conversion::select(&*context.read().await?, encrypted, &body.decrypt);
+        if late.iter().all(|name| converted.contains(name)) {
+            return Ok(EncryptionView { converted, kept: kept.into_iter().collect() });
+        }
+        networks = late;
+    }
 }
 
 pub async fn remove(context: &Context, name: String) -> Result<Written, Failure> {

@@ -299,6 +299,7 @@ impl Context {
             | Command::Audit { .. }
             | Command::Initialize { .. }
             | Command::RotateToken { .. }
+            | Command::SetEncryption { .. }
             | Command::Rebalance { .. }
             | Command::AddNode { .. }
             | Command::DescribeNode { .. }

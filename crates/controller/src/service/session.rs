@@ -11,6 +11,7 @@ use stack_api::session::{
 };
 use stack_api::views::{NetworkView, Written};
 use stack_api::{ErrorBody, ErrorCode};
+use stack_impact::network_document;
 use stack_model::capacity::Capacity;
 use stack_model::node::{PROTOCOL_0_2, PROTOCOL_0_3, PROTOCOL_0_4};
 use stack_model::{Assignment, DesiredState, HostState, NodeDescription, NodeId, NodeRole, Report};
@@ -18,7 +19,7 @@ use stack_planner::networks::networks_of;
 use stack_planner::volumes::inventory::is_reporting;
 use stack_planner::{
     Command, DeclarationId, State, acknowledged_announcement, are_as_declared, attachment_responses,
-    is_acknowledgement_awaited, network_document,
+    is_acknowledgement_awaited,
 };
 
 use super::{Context, Failure, roles, views, written};

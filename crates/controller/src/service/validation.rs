@@ -65,6 +65,7 @@ pub(super) fn check(state: &State, command: &Command) -> Result<(), Failure> {
         | Command::SetTrust { rule: None, .. }
         | Command::Initialize { .. }
         | Command::RotateToken { .. }
+        | Command::SetEncryption { .. }
         | Command::Rollout { .. }
         | Command::RunJob { .. }
         | Command::AdmitOneOff { .. }

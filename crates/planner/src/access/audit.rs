@@ -131,6 +131,9 @@ fn describe(state: &State, command: &Command) -> (String, Vec<Object>) {
         }
         Command::RemoveNode { id, .. } => ("node rm", of_cluster(&node(id))),
         Command::PutNetwork { name, .. } => ("network create", owned(ObjectKind::Network, name)),
+        Command::SetEncryption { encrypted, .. } => {
+            ("cluster encrypt-networks", of_cluster(either(*encrypted, "on", "off")))
+        }
         Command::RemoveNetwork { name } => ("network rm", owned(ObjectKind::Network, name)),
         Command::ForgetVolume { name } => ("volume forget", owned(ObjectKind::Volume, name)),
         Command::ChangeVolume { name, change } => {

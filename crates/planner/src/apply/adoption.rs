@@ -35,6 +35,7 @@ pub(super) fn reconcile(state: &mut State, host: HostState) -> bool {
     let were_active: Vec<TaskId> = state.tasks_on(node).filter(|task| task.is_active()).map(|task| task.id).collect();
     follow_known_tasks(state, &host);
     if is_ahead {
+        networks::encryption::adopt(state, &host.assignment);
         for (id, assigned) in &host.assignment.tasks {
             let counts = |status: &&TaskStatus| {
                 is_running(assigned, status)

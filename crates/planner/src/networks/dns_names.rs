@@ -24,7 +24,8 @@ pub fn of_stable<'a>(service: &'a Service, network: &'a str) -> impl Iterator<It
 
 /// The [`additional`] names of a service. During a rollout it also has those of its stable version. One that moves to another service
 /// of the stack does so when the rollout of that service has ended, because a VIP leads to tasks of all versions.
-pub(crate) fn of_service(state: &State, key: &ServiceKey, service: &Service, network: &str) -> BTreeSet<String> {
+#[must_use]
+pub fn of_service(state: &State, key: &ServiceKey, service: &Service, network: &str) -> BTreeSet<String> {
     let has = |service: &Service, name: &String| {
         additional(&service.task_spec, network).is_some_and(|mut all| all.any(|own| own == name))
     };

@@ -4,13 +4,16 @@
 //! new key, then withdraws the old key. Each step waits until all peers acknowledge the previous one, so every host
 //! always sends with a key that the receiver has.
 
-use stack_model::{Node, NodeId, Readiness};
+use std::sync::Arc;
+
+use stack_model::{Assignment, Node, NodeId, Readiness};
 
 use crate::networks::{Network, networks_of};
 use crate::state::State;
 
 /// Why a node cannot join an encrypted network, or `None` if it can.
-pub(crate) fn unable(node: &Node) -> Option<String> {
+#[must_use]
+pub fn unable(node: &Node) -> Option<String> {
     match &node.description.encryption {
         None => Some("it has not reported encryption support yet".to_owned()),
         Some(encryption) if encryption.keys.is_empty() => {
@@ -21,8 +24,29 @@ pub(crate) fn unable(node: &Node) -> Option<String> {
 }
 
 /// Whether traffic between hosts on this network is encrypted.
-pub(crate) fn is_encrypted(network: &Network) -> bool {
+#[must_use]
+pub fn is_encrypted(network: &Network) -> bool {
     matches!(network.spec.encrypted, Some(true))
+}
+
+/// Sets the default, and converts networks. They keep their addresses, so hosts only replace their VXLAN devices.
+pub(crate) fn set<'a>(state: &mut State, encrypted: bool, names: impl IntoIterator<Item = &'a String>) {
+    state.identity.iter_mut().for_each(|identity| identity.encrypts_networks = encrypted);
+    for name in names {
+        if let Some(network) = state.networks.get_mut(name) {
+            Arc::make_mut(&mut network.spec).encrypted = Some(encrypted);
+        }
+        super::settle_hosts(state, name);
+    }
+}
+
+/// After a restore, repeats a conversion that a host has seen and the backup lacks.
+pub(crate) fn adopt(state: &mut State, assignment: &Assignment) {
+    for (name, assigned) in assignment.networks.iter().filter(|(_, assigned)| assigned.encrypted) {
+        if state.networks.get(name).is_some_and(|network| network.id == assigned.id && !is_encrypted(network)) {
+            set(state, true, [name]);
+        }
+    }
 }
 
 /// The other nodes that share an encrypted network with a node.

@@ -11,7 +11,8 @@ use stack_model::{ServiceKey, Task, TaskSpec};
 use crate::state::State;
 
 /// The ports that a service publishes through a network.
-pub(crate) fn published(state: &State, name: &str, key: &ServiceKey) -> Vec<PublishedPort> {
+#[must_use]
+pub fn published(state: &State, name: &str, key: &ServiceKey) -> Vec<PublishedPort> {
     let service = state.services.get(key);
     service.map(|service| through(state, name, &service.task_spec, &service.spec.ports)).unwrap_or_default()
 }
@@ -28,13 +29,9 @@ pub(crate) fn former_ports(state: &State, name: &str, task: &Task) -> Option<Vec
     Some(through(state, name, &task.spec, ports)).filter(|ports| *ports != published(state, name, &task.service))
 }
 
-/// [`former_ports`] without the mesh ports that the task would refuse. `accepted` are those that another task can serve.
-pub(crate) fn endpoint_ports(
-    state: &State,
-    name: &str,
-    task: &Task,
-    accepted: &BTreeSet<Port>,
-) -> Option<Vec<PublishedPort>> {
+/// `former_ports` without the mesh ports that the task would refuse. `accepted` are those that another task can serve.
+#[must_use]
+pub fn endpoint_ports(state: &State, name: &str, task: &Task, accepted: &BTreeSet<Port>) -> Option<Vec<PublishedPort>> {
     let former = former_ports(state, name, task);
     // A host finds its own task ready before the leader does. An old version that is healed awaits no listener.
     let is_starting = former.is_some() && !task.status.ready && task.status.listening_ports.is_none();

@@ -1,8 +1,12 @@
 //! Planner guarantees for encrypted networks, one example each.
 
+use std::collections::BTreeSet;
+
+use stack_impact::{conversion, network_document};
 use stack_model::spec::{NetworkAttachment, NetworkSpec};
 use stack_model::{NodeEncryption, Readiness, StackSpec, TunnelKey};
-use stack_planner::{Command, acknowledged_announcement, is_acknowledgement_awaited, network_document};
+use stack_planner::apply::recovery::recover_without_controllers;
+use stack_planner::{Command, acknowledged_announcement, is_acknowledgement_awaited};
 use stack_testkit::cluster::{Cluster, node};
 use stack_testkit::specs::{service, stack};
 
@@ -144,4 +148,41 @@ fn encryption_changes_only_while_the_network_is_empty() {
     let spec = NetworkSpec { encrypted: Some(true), ..spec };
     cluster.must(Command::PutNetwork { name: "made".to_owned(), spec });
     assert_eq!(cluster.state.networks["made"].spec.encrypted, Some(true));
+}
+
+#[test]
+fn a_conversion_keeps_tasks_and_explicit_settings_and_survives_a_restore() {
+    let mut cluster = cluster();
+    let file = stack("blog", [("web", service("web").replicas(3))]);
+    let mut plain = stack("plain", [("web", service("web"))]);
+    plain.networks.insert("default".to_owned(), NetworkSpec { encrypted: Some(false), ..NetworkSpec::default() });
+    cluster.deploy(file.clone());
+    cluster.deploy(plain);
+    cluster.must(Command::PutNetwork { name: "outside".to_owned(), spec: NetworkSpec::default() });
+    cluster.settle_over_time();
+    let select = |cluster: &Cluster, encrypted| {
+        let (converted, kept) = conversion::select(&cluster.state, encrypted, &BTreeSet::new());
+        [converted, kept].map(|names| Vec::from_iter(names).join(" "))
+    };
+    assert_eq!(select(&cluster, true), ["blog_default outside", "plain_default"]);
+    let (backup, tasks) = (cluster.state.clone(), cluster.active("blog/web"));
+    let networks = conversion::select(&cluster.state, true, &BTreeSet::new()).0;
+    cluster.must(Command::SetEncryption { encrypted: true, networks });
+    cluster.deploy(file.clone());
+    cluster.settle_over_time();
+    assert_eq!(cluster.active("blog/web"), tasks);
+    assert_eq!(select(&cluster, false), ["blog_default", "app_secret outside"]);
+
+    let lost = std::mem::replace(&mut cluster.state, backup);
+    recover_without_controllers(&mut cluster.state, cluster.now, None);
+    assert!(conversion::obstacle(&cluster.state, true).is_some());
+    for number in 1..=3 {
+        cluster.must(crate::recovery::first_report(&lost, node(number)));
+    }
+    cluster.deploy(file);
+    assert_eq!(select(&cluster, true), ["outside", "plain_default"]);
+
+    assert_eq!(conversion::obstacle(&cluster.state, true), None);
+    describe(&mut cluster, 3, None);
+    assert_eq!([true, false].map(|encrypted| conversion::obstacle(&cluster.state, encrypted).is_some()), [true, false]);
 }

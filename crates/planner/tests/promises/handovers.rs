@@ -3,14 +3,15 @@
 use std::collections::BTreeSet;
 
 use stack_impact::ingress::document;
+use stack_impact::network_document;
 use stack_model::ingress::{ForwardAuth, IngressRoute};
 use stack_model::lifecycle::{Dependency, DependencyCondition};
 use stack_model::release::ReleaseOutcome::Succeeded;
 use stack_model::release::RolloutAction;
 use stack_model::spec::{FailureAction, NetworkAttachment, NetworkSpec, VolumeSpec};
 use stack_model::{EndpointState, Phase, StackSpec, Task};
+use stack_planner::Command;
 use stack_planner::rollout::verdict::held_back;
-use stack_planner::{Command, network_document};
 use stack_testkit::cluster::Cluster;
 use stack_testkit::specs::{Service, key, service, stack};
 

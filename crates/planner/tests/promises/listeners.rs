@@ -277,7 +277,7 @@ fn a_task_without_its_listener_leaves_the_mesh_while_another_has_one() {
     let web = web.publish(2000, Some(2000)).publish(2001, Some(2001));
     let mut cluster = deployed(1, stack("app", [("web", web)]));
     listen(&mut cluster, "app/web", &[]);
-    let document = |cluster: &Cluster| stack_planner::network_document(&cluster.state, "app_default").unwrap();
+    let document = |cluster: &Cluster| stack_impact::network_document(&cluster.state, "app_default").unwrap();
     let (before, tasks) = (document(&cluster), cluster.active("app/web"));
     assert!(before.endpoints.values().all(|endpoint| endpoint.published.is_none()));
     cluster.say(tasks[0].id, |status| status.listening_ports = Some([80, 2000].map(Port::tcp).into()));

@@ -3,11 +3,12 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+use stack_impact::network_document;
 use stack_model::spec::{EndpointMode, NetworkAttachment, NetworkSpec};
 use stack_model::{
     Availability, DesiredState, Draining, EndpointState, NetworkDocument, NodeDescription, Readiness, StackSpec, Task,
 };
-use stack_planner::{Change, Command, Rejected, assignment, network_document};
+use stack_planner::{Change, Command, Rejected, assignment};
 use stack_testkit::cluster::{Cluster, GIB, node};
 use stack_testkit::specs::{Service, key, service, stack, stack_name};
 

@@ -4,12 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use stack_impact::held_ports::port_in_use;
 use stack_impact::ingress::document;
+use stack_impact::network_document;
 use stack_model::ingress::{IngressRoute, RestoredRoutes};
 use stack_model::spec::NetworkAttachment;
 use stack_model::{DesiredState, EndpointState, HostState, NodeId, Phase, Report, StackSpec, Timestamp};
 use stack_planner::apply::recovery::recover_without_controllers;
 use stack_planner::ingress::IngressChange;
-use stack_planner::{Command, Entry, State, apply, assignment, network_document};
+use stack_planner::{Command, Entry, State, apply, assignment};
 use stack_testkit::cluster::{Cluster, node};
 use stack_testkit::specs::{service, stack};
 
@@ -66,7 +67,7 @@ fn restored(old: &StackSpec, new: &StackSpec, order: [u64; 2]) -> Cluster {
 }
 
 /// What a host of the cluster `lost` tells the restored one.
-fn first_report(lost: &State, node: NodeId) -> Command {
+pub fn first_report(lost: &State, node: NodeId) -> Command {
     let assignment = assignment(lost, node);
     let tasks = lost.tasks_on(node).map(|task| (task.id, task.status.clone())).collect();
     let report = Report { node, generation: assignment.generation, tasks, inventory: None };

@@ -428,6 +428,8 @@ impl Generator {
                 Chore::RotateCa,
                 Chore::RotateToken,
                 Chore::ConfirmUpgrade,
+                Chore::EncryptNetworks,
+                Chore::DecryptNetworks,
             ]
             .map(Action::Chore)
             .to_vec(),

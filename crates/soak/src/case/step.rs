@@ -159,6 +159,8 @@ pub enum Chore {
     RotateCa,
     RotateToken,
     ConfirmUpgrade,
+    EncryptNetworks,
+    DecryptNetworks,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
@@ -200,6 +202,7 @@ impl Chore {
             Self::RotateCa => "cluster rotate-ca",
             Self::RotateToken => "cluster token",
             Self::ConfirmUpgrade => "cluster confirm-upgrade",
+            Self::EncryptNetworks | Self::DecryptNetworks => "cluster encrypt-networks",
         }
     }
 }

@@ -159,7 +159,8 @@ impl Operator<'_> {
                 request("").waiting()
             }
             Chore::RotateToken => request("worker --rotate >/dev/null"),
-            Chore::PruneImages | Chore::CheckImages | Chore::ConfirmUpgrade => request(""),
+            Chore::DecryptNetworks => request("--off"),
+            Chore::PruneImages | Chore::CheckImages | Chore::ConfirmUpgrade | Chore::EncryptNetworks => request(""),
         };
         self.issue(request, pace).map(drop)
     }

@@ -4,8 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 use std::net::IpAddr;
 
+use stack_impact::network_document;
 use stack_model::{DesiredState, EndpointState, NetworkDocument, NodeId, Phase, Readiness, TaskId};
-use stack_planner::{State, assignment, network_document};
+use stack_planner::{State, assignment};
 
 /// Runs after each entry that changed the state.
 pub(super) fn check(before: &State, after: &State) -> Result<(), String> {

@@ -7,11 +7,9 @@ use stack_model::{
     DesiredState, EndpointState, NetworkDocument, NetworkEndpoint, NetworkGuest, NetworkHost, NetworkService, NodeId,
     Placeholders, Readiness, ServiceKey, Task, TaskId,
 };
-
-use crate::networks::encryption;
-use crate::networks::publishing::{endpoint_ports, published};
-use crate::networks::standalone::StandaloneContainer;
-use crate::state::State;
+use stack_planner::networks::publishing::{endpoint_ports, published};
+use stack_planner::networks::{dns_names, encryption};
+use stack_planner::{StandaloneContainer, State};
 
 /// Whether a task that counts as ready may be gone before the leader knows: its host shuts down, or is awaited after a restore.
 fn is_doubtful(state: &State, task: &Task) -> bool {
@@ -92,7 +90,7 @@ pub fn network_document(state: &State, name: &str) -> Option<NetworkDocument> {
     };
     let service = |(key, number): (&ServiceKey, &u32)| {
         let service = state.services.get(key)?;
-        let mut names = super::dns_names::of_service(state, key, service, name);
+        let mut names = dns_names::of_service(state, key, service, name);
         // A per-task host name is not a name of the service.
         names.retain(|name| !name.contains("{{"));
         let service = NetworkService {
