@@ -235,7 +235,7 @@ mod tests {
         }
         let mut found = Vec::new();
         collect("", &document()["components"]["schemas"], &mut found);
-        assert_eq!(found, ["/ClusterBackup/properties/state"]);
+        assert_eq!(found, ["/BundleView/properties/parts", "/ClusterBackup/properties/state"]);
     }
 
     #[test]
