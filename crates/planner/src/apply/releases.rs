@@ -348,10 +348,26 @@ pub(super) fn update_file(
             entry,
         )?;
     }
+    if let Some(key) = resumed(state, &next).filter(|_| state.controllers_support(PROTOCOL_0_4)) {
+        let reason = format!("that would end the pause of `{key}`; resume or abort its rollout first");
+        return Err(Rejected::NotPossible { action: format!("update {kind} `{name}`"), reason });
+    }
     if next.files(kind) == state.files(kind) && next.stacks == state.stacks {
         return Ok(unchanged(state));
     }
     secrets::sweep(&mut next);
     *state = next;
     Ok(changed(state))
+}
+
+/// A service whose pause has ended, unless that held back only other contents of its files.
+fn resumed<'a>(before: &'a State, state: &State) -> Option<&'a ServiceKey> {
+    let paused = before.services.iter().filter(|(_, service)| {
+        let has_only_new_files = service.rollout.stable().is_some_and(|stable| {
+            let files = service.task_spec.files.clone();
+            reconciliation::is_same_spec(&TaskSpec { files, ..TaskSpec::clone(&stable.task_spec) }, &service.task_spec)
+        });
+        service.rollout.is_paused() && !has_only_new_files
+    });
+    paused.map(|(key, _)| key).find(|key| state.services.get(key).is_some_and(|service| !service.rollout.is_paused()))
 }

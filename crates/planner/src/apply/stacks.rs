@@ -168,6 +168,10 @@ fn store_stack(state: &mut State, deploy: Deploy, entry: &Entry) -> Result<Appli
     }
     let mut released: BTreeSet<ServiceKey> = desired.keys().cloned().chain(gone.into_iter().filter(in_scope)).collect();
     let mut follows_restore = false;
+    // New content is no reason to run the old migration that a rollback has left out.
+    let keeps_skipped = options.kind == ReleaseKind::FileUpdate && state.controllers_support(PROTOCOL_0_4);
+    let skipped = state.services_of(&spec.name).filter(|(_, job)| keeps_skipped && job.rollout.is_skipped());
+    let skipped: Vec<ServiceKey> = skipped.map(|(key, _)| key.clone()).collect();
     let migrated: BTreeSet<ServiceKey> =
         desired.keys().filter(|key| reconciliation::newer_job(state, key).is_some()).cloned().collect();
     for (key, (service, task_spec)) in desired {
@@ -200,6 +204,7 @@ fn store_stack(state: &mut State, deploy: Deploy, entry: &Entry) -> Result<Appli
             |key: &&ServiceKey| state.services.get(*key).is_some_and(|one| one.version == revision && !one.stopped);
         released.extend(keys.iter().filter(is_restarted).cloned());
         released.iter().for_each(|key| releases::prepare_service(state, key, &spec, &options));
+        skipped.iter().for_each(|key| state.services.get_mut(key).into_iter().for_each(|job| job.rollout.skip()));
         let services = released.into_iter().map(|key| key.service).collect();
         Some(release::begin(before.as_mut(), services, evidence, (options, follows_restore), (revision, now)))
     } else {

@@ -66,7 +66,8 @@ impl<'a> Placing<'a, '_, '_> {
         let tolerates_full_disk = !is_working || instead_of.is_some_and(is_only_volumes);
         let pinned = TaskRequest { tolerates_full_disk, ..desired };
         if let Slot::Node(node) = slot {
-            return self.scheduler.choose(state, pinned, only(node));
+            let unmet = rollout::gates::unmet_on_host(state, self.key, self.service, node);
+            return unmet.map_or_else(|| self.scheduler.choose(state, pinned, only(node)), Err);
         }
         let (group, bound) = (self.group(), location::bound(state, self.key, self.service, slot));
         let apart = bound.as_ref().and_then(|anchor| location::apart(state, (self.key, self.service), slot, anchor));

@@ -5,10 +5,12 @@ use std::collections::BTreeSet;
 
 use stack_model::lifecycle::{Dependency, DependencyCondition};
 use stack_model::release::{ReleaseKind, ReleaseOutcome};
-use stack_model::{Phase, Readiness, ServiceKey, ServiceName, Slot, Task};
+use stack_model::spec::ServiceMode;
+use stack_model::{Availability, DesiredState, NodeId, Phase, Readiness, ServiceKey, ServiceName, Slot, Task};
 
 use crate::partners::sibling;
 use crate::rollout::{desired_slots, is_current, stable};
+use crate::schedule::matches_constraints;
 use crate::state::{Service, State};
 use crate::volumes::reconciliation::is_same_spec;
 
@@ -138,7 +140,16 @@ fn unmet_dependency(
         let mut tasks = state.tasks_in(&other, slot).filter(|task| is_current(service, task));
         tasks.any(|task| has_reached(state, task, dependency.condition))
     };
-    let missing = slots.filter(|slot| !reached(*slot)).collect::<Vec<_>>();
+    // The loss or drain of a host does not undo the failure of a job there.
+    let has_failed_on_host = |task: &&Task| {
+        (dependency.condition, task.desired, task.status.phase)
+            == (DependencyCondition::Completed, DesiredState::Running, Phase::Failed)
+            && matches!(task.slot, Slot::Node(node) if state.nodes.contains_key(&node))
+            && is_current(service, task)
+            && !is_known
+    };
+    let failed_slots = state.tasks_of(&other).filter(has_failed_on_host).map(|task| task.slot);
+    let missing = slots.chain(failed_slots).filter(|slot| !reached(*slot)).collect::<Vec<_>>();
     if missing.is_empty() && !service.rollout.is_gated() && !service.rollout.has_canaries() {
         return None;
     }
@@ -154,6 +165,24 @@ fn unmet_dependency(
     if failed { waiting(&format!("{for_what}, but it has failed")) } else { waiting(for_what) }
 }
 
+/// Why a global service has to wait on one host. A global job runs there after the gate has opened if the host was away, or is new.
+pub(crate) fn unmet_on_host(state: &State, key: &ServiceKey, service: &Service, node: NodeId) -> Option<String> {
+    let host = state.nodes.get(&node).filter(|host| host.availability == Availability::Active)?;
+    service.spec.depends_on.iter().find_map(|(name, dependency)| {
+        let other = sibling(key, name);
+        let job = state.services.get(&other).filter(|job| job.spec.mode == ServiceMode::GlobalJob)?;
+        let is_required = dependency.condition == DependencyCondition::Completed && !dependency.optional;
+        let runs_here = !(job.removing || job.is_idle() || job.runs.is_some()) && matches_constraints(host, &job.spec);
+        let is_done = |task: &Task| {
+            has_reached(state, task, dependency.condition) && (is_current(job, task) || job.version > service.version)
+        };
+        (is_required && runs_here && !state.tasks_in(&other, Slot::Node(node)).any(is_done)).then(|| {
+            let result = if has_failed(state, &other, job, Slot::Node(node)) { ", but it has failed" } else { "" };
+            format!("waiting for `{name}` to exit with code 0 on {}{result}", host.name)
+        })
+    })
+}
+
 /// Whether a global slot's node is down. The gate does not wait for such a slot, because its task starts when the node
 /// returns.
 fn is_away(state: &State, slot: Slot) -> bool {
@@ -167,8 +196,7 @@ pub(crate) fn has_reached(state: &State, task: &Task, condition: DependencyCondi
         && task.status.ready
         && task.status.pid.is_none()
         && task.status.exit_code == Some(0);
-    let ended_well =
-        (task.status.phase == Phase::Complete || is_done_sidecar) && task.desired == stack_model::DesiredState::Running;
+    let ended_well = (task.status.phase == Phase::Complete || is_done_sidecar) && task.desired == DesiredState::Running;
     match condition {
         DependencyCondition::Started => ended_well || (task.is_active() && task.status.phase >= Phase::Running),
         DependencyCondition::Healthy => {

@@ -42,12 +42,16 @@ pub(crate) fn needs<'a>(state: &'a State, key: &ServiceKey, service: &Service, n
         needs.update = Some(None);
     }
     let desired = desired_slots(state, key, service);
+    let fails_run =
+        |task: &&Task| service.runs.is_some() && is_current(service, task) && task.status.phase == Phase::Failed;
     for (slot, tasks) in &tasks_by_slot(state, key, &desired) {
         if desired.contains(slot) {
             forget_history(state, service, tasks, &mut needs);
             stand(state, key, service, *slot, tasks, now, &mut needs);
         } else if !service.removing
-            && (service.is_idle() || matches!(slot, Slot::Node(node) if state.nodes.contains_key(node)))
+            && (service.is_idle()
+                || tasks.iter().any(fails_run)
+                || matches!(slot, Slot::Node(node) if state.nodes.contains_key(node)))
         {
             // Keep the history, so that a temporarily drained node does not rerun the job.
             rest(state, service, tasks, &mut needs);

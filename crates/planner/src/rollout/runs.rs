@@ -3,6 +3,8 @@
 //! The last handled due time is in the replicated state and only moves forward, so each due time starts at most one run, whichever
 //! leader proposes it. The tasks of a run are those created after it started. A deploy therefore neither starts nor interrupts one.
 
+use std::collections::BTreeSet;
+
 use serde::{Deserialize, Serialize};
 use stack_model::job::{Concurrency, JobRun, JobSchedule, MissedFires, RunOutcome};
 use stack_model::node::PROTOCOL_0_4;
@@ -124,7 +126,7 @@ fn result(state: &State, key: &ServiceKey, service: &Service) -> Option<(RunOutc
         let reason = if service.spec.mode.slots().is_some() { NO_REPLICAS } else { "no host can run the job" };
         return Some((RunOutcome::Failed, Some(reason.to_owned())));
     }
-    let mut failure = None;
+    let mut failure = left_behind(state, key, service, &slots);
     for slot in slots {
         if has_succeeded(state, key, service, slot) {
             continue;
@@ -137,6 +139,18 @@ fn result(state: &State, key: &ServiceKey, service: &Service) -> Option<(RunOutc
         failure.get_or_insert(format!("{}{}", located(state, failed), because(failed)));
     }
     Some((if failure.is_some() { RunOutcome::Failed } else { RunOutcome::Succeeded }, failure))
+}
+
+/// Describes a task of the run that did not succeed in a slot that it no longer waits for. Scaling down gives up only unfinished work.
+fn left_behind(state: &State, key: &ServiceKey, service: &Service, slots: &BTreeSet<Slot>) -> Option<String> {
+    let tasks = state.tasks_of(key).filter(|task| is_current(service, task) && !slots.contains(&task.slot));
+    tasks.filter(|task| !has_succeeded(state, key, service, task.slot)).find_map(|task| {
+        if task.status.phase == Phase::Failed && task.desired == DesiredState::Running {
+            return Some(format!("{}{}", located(state, task), because(task)));
+        }
+        matches!(task.slot, Slot::Node(_))
+            .then(|| format!("{} did not finish: its host went down or was drained", located(state, task)))
+    })
 }
 
 fn new_run(state: &State, due: Option<Timestamp>, skip: Option<String>) -> JobRun {
