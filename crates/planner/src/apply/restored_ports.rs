@@ -7,7 +7,7 @@ use stack_model::spec::{PublishMode, PublishedPort};
 use stack_model::{HostState, ServiceKey, Task};
 
 use crate::networks::ports::exclude;
-use crate::networks::publishing;
+use crate::networks::{self, publishing};
 use crate::state::{Service, State};
 use crate::volumes::reconciliation::Reconciliation;
 
@@ -86,5 +86,6 @@ fn withhold(state: &mut State, key: &ServiceKey, is_taken: impl Fn(&State, &Publ
         && let Some(service) = state.services.get_mut(key)
     {
         Arc::make_mut(&mut service.spec).ports = ports;
+        networks::settle_service(state, key);
     }
 }

@@ -114,6 +114,7 @@ fn publishers(cluster: &Cluster) -> Vec<String> {
     for document in cluster.state.networks.keys().filter_map(|name| network_document(&cluster.state, name)) {
         for task in document.endpoints.values().filter(|task| task.state == EndpointState::Serving) {
             let ports = task.published.as_ref().unwrap_or_else(|| &document.services[&task.service].published);
+            assert!(ports.is_empty() || document.hosts.len() == cluster.state.nodes.len(), "it is open on all hosts");
             found.extend(ports.first().map(|_| task.service.to_string()));
         }
     }
@@ -130,6 +131,7 @@ fn a_port_stays_with_the_service_that_took_it_after_the_backup() {
         (stack("app", [("web", service("web:2")), ("front", public("front"))]), "app/front"),
         (stack("app", [("web", public("web:2"))]), "app/web"),
         (stack("blog", [("web", public("blog"))]), "blog/web"),
+        (stack("blog", [("web", public("blog").replicas(1))]), "blog/web"),
     ] {
         for order in [[1, 2], [2, 1]] {
             let mut cluster = restored(&old, &new, order);
