@@ -295,13 +295,16 @@ impl Order {
             let mut authorizations = self.order.authorizations();
             let Some(mut authorization) = authorizations.next().await.transpose()? else { return Ok(()) };
             // A previous leader may have started it.
-            match authorization
-                .challenge(challenge_type(kind).0)
-                .filter(|challenge| challenge.status == ChallengeStatus::Pending)
-            {
-                Some(mut challenge) => challenge.set_ready().await,
-                None => Ok(()),
-            }
+            let challenge = authorization.challenge(challenge_type(kind).0);
+            let Some(mut challenge) = challenge.filter(|one| one.status == ChallengeStatus::Pending) else {
+                return Ok(());
+            };
+            let Err(error) = challenge.set_ready().await else { return Ok(()) };
+            // That validation may have ended since the authorization was read.
+            let mut authorizations = self.order.authorizations();
+            let Some(mut authorization) = authorizations.next().await.transpose()? else { return Err(error) };
+            let has_ended = authorization.refresh().await.is_ok_and(|now| now.status != AuthorizationStatus::Pending);
+            if has_ended { Ok(()) } else { Err(error) }
         };
         started.await.map_err(|error| self.transport.error(error))
     }

@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -13,7 +14,7 @@ use base64::Engine as _;
 use serde_json::{Value, json};
 use stack_certificates::acme::{self, Acme};
 use stack_certificates::x509;
-use stack_model::ingress::AcmeSettings;
+use stack_model::ingress::{AcmeSettings, Challenge};
 use stack_model::{Content, Timestamp};
 
 /// Returns its settings, and the payloads of the orders that it has received.
@@ -43,7 +44,17 @@ async fn start_ca() -> (AcmeSettings, Arc<Mutex<Vec<Value>>>) {
         }
     };
     let window = json!({"suggestedWindow": {"start": "2030-01-01T00:00:00Z", "end": "2030-01-03T00:00:00Z"}});
+    let resumed = json!({"status": "pending", "authorizations": [format!("{base}/authorization")], "finalize": "f"});
+    let challenge = json!({"type": "http-01", "url": format!("{base}/challenge"), "token": "t", "status": "pending"});
+    let reads = Arc::new(AtomicUsize::new(0));
+    let authorization = move || async move {
+        let status = if reads.fetch_add(1, Ordering::SeqCst) < 2 { "pending" } else { "valid" };
+        Json(json!({"identifier": {"type": "dns", "value": "a.test"}, "status": status, "challenges": [challenge]}))
+    };
     let router = Router::new()
+        .route("/resumed", post(Json(resumed)))
+        .route("/authorization", post(authorization))
+        .route("/challenge", post(async || problem(StatusCode::BAD_REQUEST, "malformed")))
         .route("/directory", get(Json(directory)))
         .route("/nonce", get([("replay-nonce", "n")]))
         .route("/account", post(([("location", "account-url")], "{}")))
@@ -101,4 +112,13 @@ async fn a_rate_limit_is_obeyed_and_an_outage_is_no_rejection() {
     assert_eq!(orders.lock().unwrap().len(), 2, "a renewal is not repeated without its predecessor");
     let unknown = acme::register(&AcmeSettings { profile: Some("x".to_owned()), ..settings }).await.unwrap_err();
     assert_eq!(unknown.reason, "the CA has no profile `x`; it offers [tlsserver]");
+}
+
+#[tokio::test]
+async fn a_rejected_challenge_is_no_failure_once_the_validation_of_a_previous_leader_has_ended() {
+    let (settings, _) = start_ca().await;
+    let mut order = open(&settings).await.0.resume(&settings.directory.replace("directory", "resumed")).await.unwrap();
+    assert!(order.challenge(Challenge::Http).await.unwrap().is_some());
+    assert!(order.start_validation(Challenge::Http).await.is_err(), "the authorization is still pending");
+    order.start_validation(Challenge::Http).await.unwrap();
 }
