@@ -58,6 +58,9 @@ fn text(view: &ExaminationView) -> Vec<String> {
     let ways = view.paths.len();
     match bad.len() {
         0 if ways == 0 => {}
+        0 if view.nodes.iter().any(|node| view.paths.iter().all(|path| path.from != node.name)) => {
+            lines.push(format!("connections between hosts: the {ways} that could be checked are working"));
+        }
         0 => lines.push(format!("connections between hosts: all {ways} are working")),
         count => lines.push(format!("connections between hosts: {count} of {ways} have problems")),
     }
