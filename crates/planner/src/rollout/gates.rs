@@ -9,7 +9,7 @@ use stack_model::spec::ServiceMode;
 use stack_model::{Availability, DesiredState, NodeId, Phase, Readiness, ServiceKey, ServiceName, Slot, Task};
 
 use crate::partners::sibling;
-use crate::rollout::{desired_slots, is_current, stable};
+use crate::rollout::{HISTORY, desired_slots, is_current, stable};
 use crate::schedule::matches_constraints;
 use crate::state::{Service, State};
 use crate::volumes::reconciliation::is_same_spec;
@@ -172,14 +172,23 @@ pub(crate) fn unmet_on_host(state: &State, key: &ServiceKey, service: &Service, 
         let other = sibling(key, name);
         let job = state.services.get(&other).filter(|job| job.spec.mode == ServiceMode::GlobalJob)?;
         let is_required = dependency.condition == DependencyCondition::Completed && !dependency.optional;
-        let runs_here = !(job.removing || job.is_idle() || job.runs.is_some()) && matches_constraints(host, &job.spec);
+        if !is_required || job.removing || job.runs.is_some() || !matches_constraints(host, &job.spec) {
+            return None;
+        }
+        let slot = Slot::Node(node);
+        if job.is_idle() {
+            // A full history may have lost its success.
+            let has_run = state.tasks_in(&other, slot).any(|task| task.status.phase == Phase::Complete)
+                || state.tasks_in(&other, slot).count() >= HISTORY;
+            let verb = if job.stopped { "start" } else { "restart" };
+            return (!has_run).then(|| format!("`{name}` has never completed on {}: stack {verb} {other}", host.name));
+        }
         let is_done = |task: &Task| {
             has_reached(state, task, dependency.condition) && (is_current(job, task) || job.version > service.version)
         };
-        (is_required && runs_here && !state.tasks_in(&other, Slot::Node(node)).any(is_done)).then(|| {
-            let result = if has_failed(state, &other, job, Slot::Node(node)) { ", but it has failed" } else { "" };
-            format!("waiting for `{name}` to exit with code 0 on {}{result}", host.name)
-        })
+        let result = if has_failed(state, &other, job, slot) { ", but it has failed" } else { "" };
+        (!state.tasks_in(&other, slot).any(is_done))
+            .then(|| format!("waiting for `{name}` to exit with code 0 on {}{result}", host.name))
     })
 }
 

@@ -5,10 +5,10 @@ use stack_model::lifecycle::{Dependency, DependencyCondition};
 use stack_model::release::RolloutAction;
 use stack_model::{Availability, Phase, Readiness, StackSpec};
 use stack_planner::Command;
-use stack_testkit::cluster::{Cluster, node};
+use stack_testkit::cluster::{Cluster, GIB, node};
 use stack_testkit::specs::{key, service, stack};
 
-use crate::releases::control;
+use crate::releases::{control, roll_back};
 
 const JOB: &str = "app/job";
 
@@ -115,4 +115,19 @@ fn a_host_that_missed_the_release_keeps_the_old_version_if_the_job_fails_there()
     end(&mut cluster, &[2], Phase::Failed);
     assert_eq!((updated(&cluster), cluster.ready("app/web")), (vec![1], 2));
     assert_eq!(cluster.unplaced("app/web"), "waiting for `job` to exit with code 0 on node-2, but it has failed");
+}
+
+#[test]
+fn a_new_host_waits_for_a_job_that_a_rollback_has_skipped() {
+    let mut cluster = first_version();
+    cluster.deploy(prepared(2));
+    end(&mut cluster, &[1, 2], Phase::Complete);
+    roll_back(&mut cluster, false);
+    cluster.join(3, 4_000, 8 * GIB);
+    cluster.settle_over_time();
+    assert_eq!((updated(&cluster), cluster.ready("app/web")), (vec![], 2));
+    assert_eq!(cluster.unplaced("app/web"), "`job` has never completed on node-3: stack restart app/job");
+    cluster.must(Command::Restart { services: [key(JOB)].into(), before: None });
+    end(&mut cluster, &[1, 2, 3], Phase::Complete);
+    assert_eq!(cluster.ready("app/web"), 3);
 }
