@@ -527,3 +527,18 @@ fn a_docker_scaling_after_an_automatic_rollback_is_no_release() {
     assert!(cluster.stack_ok(&["services"]).contains("3/3"));
     cluster.down();
 }
+
+#[test]
+fn a_secret_update_names_every_stack_that_it_breaks() {
+    let cluster = cluster(1, 1, &[]);
+    cluster.stack_ok(&["secret", "create", "script", &cluster.file("good", "exec sleep 9999")]);
+    let web = "{image: 'busybox:test', command: [sh, /run/secrets/script], secrets: [script], stop_grace_period: 0s}";
+    let file = cluster.file("app.yml", &format!("services: {{web: {web}}}\nsecrets: {{script: {{external: true}}}}"));
+    for name in ["blog", "shop"] {
+        cluster.stack_ok(&["deploy", &file, "--name", name, "--stable", "0s"]);
+    }
+    let output = cluster.stack(&["secret", "update", "script", &cluster.file("bad", "exit 1")]);
+    let named = ["blog", "shop"].map(|name| text(&output).contains(&format!("stack rollback {name}")));
+    assert_eq!((output.status.code(), named), (Some(4), [true; 2]), "{}", text(&output));
+    cluster.down();
+}

@@ -110,6 +110,7 @@ async fn wait_for_users(
 ) -> Result<(), Failure> {
     let message = Some(file_update_message(kind, &file.name));
     let is_update = |release: &&ReleaseView| release.kind == ReleaseKind::FileUpdate && release.message == message;
+    let mut last_failure = None;
     for name in &file.used_by {
         let stack = name.as_str();
         let versions: Vec<VersionView> = match client.invoke(routes::STACK_HISTORY, &[stack], QUICK).await {
@@ -124,17 +125,29 @@ async fn wait_for_users(
         else {
             continue;
         };
-        if release.revision == revision {
+        let outcome = if release.revision == revision {
             output::progress(&format!("stack {stack} is at revision {revision}"));
-            wait_for(client, stack, Goal::release(revision), timeouts).await?;
-            Unconfirmed::default().warn_after_change(client, stack, |_| true).await;
+            let outcome = wait_for(client, stack, Goal::release(revision), timeouts).await;
+            if outcome.is_ok() {
+                Unconfirmed::default().warn_after_change(client, stack, |_| true).await;
+            }
+            outcome
         } else if release.outcome != ReleaseOutcome::Succeeded {
             let key = |service: &ServiceName| ServiceKey { stack: name.clone(), service: service.clone() };
             let services = release.services.iter().map(key).collect();
-            wait_for(client, stack, Goal { revision: Some(revision), ..Goal::services(&services) }, timeouts).await?;
+            wait_for(client, stack, Goal { revision: Some(revision), ..Goal::services(&services) }, timeouts).await
+        } else {
+            continue;
+        };
+        match outcome {
+            // The other stacks are updated too, and may each need a rollback.
+            Err(failure) if failure.code == ExitCode::NotConverged => {
+                last_failure.replace(failure).iter().for_each(output::failure);
+            }
+            outcome => outcome?,
         }
     }
-    Ok(())
+    last_failure.map_or(Ok(()), Err)
 }
 
 fn read(path: &Path, kind: FileKind) -> Result<Content, Failure> {

@@ -297,7 +297,7 @@ async fn timed_out(follower: &Follower<'_>, last: Option<&StackStatus>, waiting:
         ExitCode::NotConverged,
         format!("stack {stack} has not reached its desired state after {waited}{reasons}"),
     )
-    .with_hint("the deploy continues in the background; `--timeout` sets a longer wait")
+    .with_hint("the change continues in the background; `--timeout` sets a longer wait")
 }
 
 /// Waits until some tasks have ended, or their hosts are down.
