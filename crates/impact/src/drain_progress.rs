@@ -57,8 +57,8 @@ fn leaving(state: &State, service: &Service, task: &Task) -> (Stage, String) {
     if let Some(held) = held_by_data(state, service, task) {
         return held;
     }
-    let next = state.tasks_in(key, task.slot).find(|other| other.revision > task.revision && other.is_active());
-    let reason = if let Some(next) = next.filter(|next| !service.is_canary(next)) {
+    let is_next = |other: &&Task| other.revision > task.revision && other.is_active() && !service.is_canary(other);
+    let reason = if let Some(next) = state.tasks_in(key, task.slot).find(is_next) {
         format!("waits for its successor {}{}", located(state, next), because(next))
     } else if let Some(Blocker { slot, .. }) = blocker(state, key, service) {
         let pending = service.unplaced.as_ref().map(|unplaced| format!(" ({})", unplaced.reason)).unwrap_or_default();
@@ -98,7 +98,9 @@ fn successor(state: &State, service: &Service, task: &Task) -> Option<(Stage, St
         || state.tasks_in(key, task.slot).filter(|other| other.revision > task.revision && !service.is_canary(other));
     let was_evicted = task.desired == DesiredState::Stopped
         && later().all(|other| other.node != task.node && other.desired == DesiredState::Running);
-    if !is_desired || !is_serving || !was_evicted || state.tasks_in(key, task.slot).any(|other| serves(state, other)) {
+    // A canary is no successor of the task beside it.
+    let is_replaced = |other: &Task| serves(state, other) && (service.is_canary(task) || !service.is_canary(other));
+    if !is_desired || !is_serving || !was_evicted || state.tasks_in(key, task.slot).any(is_replaced) {
         return None;
     }
     let Some(next) = later().max_by_key(|other| other.revision) else {

@@ -12,6 +12,7 @@ use stack_model::{
     DesiredState, Exit, Health, Milliseconds, Phase, ServiceKey, ServiceName, Slot, StackName, Task, Timestamp,
 };
 use stack_planner::names::{because, located};
+use stack_planner::rollout::drain::serves;
 use stack_planner::rollout::{published_ports, stable, verdict};
 use stack_planner::volumes::reconciliation::check_replaceable;
 use stack_planner::{Service, ServiceStatus, State, desired_slots, is_current, renames, service_status, volumes};
@@ -49,7 +50,8 @@ pub(super) fn find(state: &State, now: Timestamp) -> Vec<Finding> {
             // The tasks of a former version or service may be ready, and yet serve nothing.
             let is_explained = failure.as_ref().is_some_and(|found| found.problem.severity == Severity::Critical);
             if (!is_explained || subject.has_stand_in())
-                && let Some(outage) = subject.refused_route().or_else(|| subject.dead_port())
+                && let Some(outage) =
+                    subject.refused_route().or_else(|| subject.dead_port()).or_else(|| subject.only_excluded())
             {
                 return Some(subject.with_causes(outage));
             }
@@ -333,6 +335,19 @@ impl Subject<'_> {
             format!("see `stack logs {backend}`; it must listen on 0.0.0.0{tls}, and a health check would restart it");
         let summary = format!("accepts no connections for {}", route.host);
         Some(self.finding(AlertKind::MissingReplicas, &summary, hint).critical_if(true).since(Some(since)))
+    }
+
+    /// Its ready tasks are of a version that the route does not use, such as canaries with another protocol.
+    fn only_excluded(&self) -> Option<Finding> {
+        let routed = self.state.ingress.services.get(self.key)?;
+        let route = routed.routes.iter().find(|route| {
+            let tasks = self.state.tasks_of(backend(routed, self.key, route).0).filter(|task| serves(self.state, task));
+            let is_excluded = |task: &Task| routed.handover(route).is_some_and(|one| one.excluded.contains(&task.id));
+            tasks.map(is_excluded).min() == Some(true)
+        })?;
+        let summary = format!("has no ready task of the version that serves {}", route.host);
+        let hint = format!("`stack ps {}` shows its tasks", self.key);
+        Some(self.finding(AlertKind::MissingReplicas, &summary, hint).critical_if(true))
     }
 
     fn dead_port(&self) -> Option<Finding> {

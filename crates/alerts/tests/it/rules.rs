@@ -7,7 +7,7 @@ use std::sync::Arc;
 use stack_alerts::message::Message;
 use stack_alerts::{Evaluator, rules};
 use stack_model::alert::{AlertReceiver, DiskUsage, Problem, ReceiverSecret, WebhookFormat};
-use stack_model::ingress::IngressRoute;
+use stack_model::ingress::{IngressRoute, RouteProtocol};
 use stack_model::inventory::{Inventory, StandbyCopy, VolumeIdentity};
 use stack_model::job::JobSchedule;
 use stack_model::report::Port;
@@ -737,4 +737,21 @@ fn routes_that_no_host_has_confirmed_since_a_restore_are_an_outage() {
     let problem = &found.iter().find(|one| one.problem.key == "routes:shop").unwrap().problem;
     assert_eq!(problem.summary, "the routes of shop are closed until a host from before the restore returns");
     assert_eq!(problem.severity, stack_model::alert::Severity::Critical);
+}
+
+#[test]
+fn a_route_is_down_while_only_a_canary_that_it_does_not_use_is_ready() {
+    let file = |image, protocol| {
+        let mut route = IngressRoute::new("a.test", 80);
+        route.options.protocol = protocol;
+        stack("app", [("web", service(image).with(|spec| (spec.ingress, spec.canary) = (vec![route], Some(1))))])
+    };
+    let mut watched = Watched::with(1, file("web:1", RouteProtocol::Http));
+    let old = watched.cluster.active("app/web")[0].id;
+    watched.cluster.deploy(file("web:2", RouteProtocol::Tcp));
+    watched.cluster.settle_over_time();
+    assert_eq!(watched.problems(), []);
+    watched.cluster.say(old, |status| status.ready = false);
+    let [problem] = watched.problems().try_into().unwrap();
+    assert_eq!(problem.summary, "app/web has no ready task of the version that serves a.test");
 }

@@ -9,7 +9,8 @@ use stack_model::report::Port;
 use stack_model::spec::Protocol;
 use stack_model::{NodeId, ServiceSpec, Task};
 
-use super::{policy, published_ports};
+use super::{is_current, policy, published_ports};
+use crate::schedule::is_on_drained_node;
 use crate::state::{Service, State};
 use crate::volumes::groups::Member;
 
@@ -21,13 +22,23 @@ pub(crate) fn awaited_ports(
     stopped: Option<&Task>,
 ) -> BTreeSet<AwaitedPort> {
     let is_newest = state.services.get(key).is_some_and(|newest| newest.version == service.version);
-    if !is_newest || !state.supports(node, PROTOCOL_0_4) {
+    if !state.supports(node, PROTOCOL_0_4) {
         return BTreeSet::new();
     }
     let serves = |task: &&Task| task.is_active() && task.status.ready && state.is_up(task.node);
     let batch = usize::try_from(policy(service).parallelism).ok().filter(|batch| *batch > 0).unwrap_or(usize::MAX);
+    // A drain takes down one replica at a time.
+    let batch = if stopped.is_some_and(|task| is_on_drained_node(state, task)) { 1 } else { batch };
     let stops_first = stopped.is_some_and(|task| serves(&task));
-    let is_served = state.tasks_of(key).filter(serves).nth(if stops_first { batch } else { 0 }).is_some();
+    let others = || state.tasks_of(key).filter(serves).filter(|task| is_newest || is_current(service, task));
+    let is_served = others().nth(if stops_first { batch } else { 0 }).is_some();
+    if !is_newest {
+        return others()
+            .next()
+            .filter(|_| is_served)
+            .map(|peer| of_stable(state, (key, service), peer))
+            .unwrap_or_default();
+    }
     let givers =
         state.services_of(&key.stack).take_while(|_| !service.spec.ports.is_empty()).filter_map(|(other, giver)| {
             let old = giver.rollout.stable().map(|stable| &stable.spec).or(giver.removing.then_some(&giver.spec))?;
@@ -51,6 +62,19 @@ pub(crate) fn awaited_ports(
         .filter_map(|route| Some(AwaitedPort { port: route.port?, protocol: protocol(route), is_udp: false }))
         .chain(targets)
         .collect()
+}
+
+/// The stable version may lack listeners of the new one, so it awaits only what `peer`, a task of its own, serves.
+fn of_stable(state: &State, member @ (key, service): Member<'_>, peer: &Task) -> BTreeSet<AwaitedPort> {
+    let mut targets = published_ports::awaited(state, member, true);
+    targets.retain(|target| {
+        peer.spec.watched_ports().any(|one| one.1 == *target && peer.listens_for(one.0) == Some(true))
+    });
+    // A removed route is no longer probed, and may never have worked.
+    let kept = || state.services_of(&key.stack).flat_map(|(_, other)| &other.spec.ingress);
+    let routes = service.spec.ingress.iter().filter(|route| kept().any(|other| other.has_same_address(route)));
+    let routes = routes.filter(|route| !state.alerts.refusing_upstreams.contains_key(&route.upstream(key)));
+    routes.filter_map(|route| route.port).map(Port::tcp).chain(targets).map(AwaitedPort::from).collect()
 }
 
 /// The container ports that published TCP ports have moved to.

@@ -1,13 +1,16 @@
 //! An update replaces no further task while a new one refuses the port of its route.
 
+use stack_impact::drain_progress::{Stage, unfinished};
 use stack_model::ingress::{AwaitedPort, IngressRoute, RouteProtocol};
 use stack_model::release::ReleaseOutcome::{self, Failed, Succeeded};
 use stack_model::report::Port;
 use stack_model::spec::FailureAction;
-use stack_model::{Phase, StackSpec, Task};
+use stack_model::{Availability, Phase, StackSpec, Task};
+use stack_planner::{Change, Command, Plan};
 use stack_testkit::cluster::Cluster;
 use stack_testkit::specs::{Service, service, stack};
 
+use crate::healing::node_number;
 use crate::releases::deployed;
 
 fn site(name: &str, web: &Service, tag: &str, port: u16) -> StackSpec {
@@ -327,4 +330,30 @@ fn a_failed_task_yields_to_the_old_version_if_a_restore_has_lost_that() {
     cluster.decide();
     cluster.settle_over_time();
     assert!(cluster.all_run("app/web", "1") && cluster.ready("app/web") == 1);
+}
+
+#[test]
+fn a_drain_awaits_the_port_of_the_version_that_it_moves() {
+    let web = || service("web").replicas(2);
+    for (web, has_canary) in [(web().start_first(), true), (web(), true), (web().parallelism(0), false)] {
+        let web = web.with(|spec| spec.canary = Some(1));
+        let mut cluster = deployed(2, site("web", &web, "1", 80));
+        let old = cluster.active("app/web").into_iter().min_by_key(|task| task.slot).unwrap();
+        let drained = node_number(&old);
+        if has_canary {
+            cluster.set_availability(drained, Availability::Pause);
+            cluster.deploy(site("web", &web, "2", 81));
+            cluster.settle_over_time();
+        }
+        cluster.set_availability(drained, Availability::Drain);
+        cluster.decide();
+        let new = cluster.active("app/web").into_iter().max_by_key(|task| task.revision).unwrap();
+        assert_eq!((ports(&new), &new.spec), (vec![80], &old.spec));
+        cluster.must(Command::Commit {
+            plan: Plan { changes: vec![Change::StopTask { stop: old.id }], ..Plan::default() },
+        });
+        cluster.report_phase(old.id, Phase::Complete, "stopped");
+        let stages = Vec::from_iter(unfinished(&cluster.state, old.node).into_iter().map(|one| one.stage));
+        assert_eq!(stages, [Stage::Starting], "a canary is no successor");
+    }
 }

@@ -9,6 +9,7 @@
 )]
 
 mod backups;
+mod certificates;
 mod copies;
 mod deploys;
 mod disks;
