@@ -24,8 +24,9 @@ pub fn names(node: NodeId, networks: &HostNetworks) -> Vec<NetworkNames> {
         let services = services(&serving, &served);
         let endpoint = |(id, endpoint): (&TaskId, &NetworkEndpoint)| {
             let names = endpoint_names(*id, endpoint, &serving);
-            // Its tasks would claim the name that the service yields, with an empty answer.
-            let yields = document.services.contains_key(&endpoint.service) && !services.contains_key(&endpoint.service);
+            // Its tasks would claim the name that the service yields, with an empty answer. So would those that linger after its removal.
+            let yields = !services.contains_key(&endpoint.service)
+                && (document.services.contains_key(&endpoint.service) || !serving.serves(*id, endpoint));
             EndpointNames { member: names.member.filter(|_| !yields), ..names }
         };
         Some(NetworkNames {

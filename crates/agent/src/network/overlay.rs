@@ -381,6 +381,25 @@ mod tests {
     }
 
     #[test]
+    fn a_lingering_task_of_a_removed_service_does_not_hide_an_alias_with_its_name() {
+        for (state, has_name) in [(EndpointState::Draining, false), (EndpointState::Serving, true)] {
+            let mut networks = told(false, &[]);
+            let endpoint = NetworkEndpoint {
+                service: "shop/db".parse().expect("a service"),
+                slot: stack_model::Slot::Replica(1),
+                node: NodeId::from_bits(2),
+                addresses: vec![IpAddr::from([10, 0, 0, 20])],
+                state,
+                names: Vec::new(),
+                published: None,
+            };
+            networks.documents.get_mut("net").expect("it").endpoints.insert(TaskId::from_bits(1), endpoint);
+            let names = crate::network::names::names(NodeId::from_bits(1), &networks);
+            assert_eq!(names[0].endpoints[0].member.is_some(), has_name);
+        }
+    }
+
+    #[test]
     fn encrypted_network_uses_the_first_key_and_skips_hosts_without_one() {
         let [first, second] = [PrivateKey::generate(), PrivateKey::generate()];
         let sealed = network(&told(true, &[&second, &first]));
