@@ -70,7 +70,9 @@ fn awaited_until(state: &State, key: &ServiceKey, planned: &BTreeSet<ServiceKey>
 fn dependencies<'a>(state: &'a State, key: &ServiceKey) -> Vec<(&'a ServiceKey, &'a Service, DependencyCondition)> {
     let (mut found, mut seen, mut next) = (Vec::new(), BTreeSet::new(), Vec::from_iter(state.services.get(key)));
     while let Some(dependent) = next.pop() {
-        for (name, dependency) in &dependent.spec.depends_on {
+        // A frozen rollout starts tasks of its stable version.
+        let stable = dependent.rollout.stable().filter(|_| dependent.rollout.is_frozen());
+        for (name, dependency) in &stable.map_or(&dependent.spec, |stable| &stable.spec).depends_on {
             let other = ServiceKey { stack: key.stack.clone(), service: name.clone() };
             let Some((other, service)) = state.services.get_key_value(&other) else { continue };
             if dependency.condition != DependencyCondition::Completed && !service.spec.mode.is_job() {

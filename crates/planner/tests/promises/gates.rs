@@ -254,3 +254,15 @@ fn the_end_of_a_temporary_stop_starts_no_service_that_a_user_has_stopped() {
         assert_eq!(cluster.active("app/web").is_empty(), stays_stopped, "{stops:?}");
     }
 }
+
+#[test]
+fn the_old_version_is_healed_without_the_dependency_that_a_release_adds() {
+    let mut cluster = crate::releases::deployed(1, stack("app", [("web", service("web:1").replicas(2))]));
+    cluster.join(2, 4_000, stack_testkit::cluster::GIB);
+    cluster.deploy(app("db:1", "web:2", on(HEALTHY)));
+    cluster.decide();
+    cluster.set_readiness(1, Readiness::Down);
+    cluster.decide();
+    assert_eq!((cluster.ready("app/db"), cluster.spread("app/web")), (0, vec![0, 2]));
+    assert!(cluster.all_run_image("app/web", "web:1"));
+}
