@@ -224,7 +224,7 @@ impl<'a> Placing<'a, '_, '_> {
             surge: false,
             resumes: self.state.nodes.get(&node).is_some_and(|node| node.availability != Availability::Active),
             resources,
-            awaited_ports: listeners::awaited_ports(self.state, (self.key, self.service), node, instead_of),
+            awaited_ports: listeners::awaited_ports(self.state, (self.key, self.service), (slot, node), instead_of),
             copies: claims::choose(self.state, (self.key, self.service), slot, node),
         }
     }

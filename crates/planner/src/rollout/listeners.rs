@@ -7,7 +7,7 @@ use stack_model::ingress::{AwaitedPort, BackendProtocol, IngressRoute, RouteProt
 use stack_model::node::PROTOCOL_0_4;
 use stack_model::report::Port;
 use stack_model::spec::Protocol;
-use stack_model::{NodeId, ServiceSpec, Task};
+use stack_model::{NodeId, ServiceSpec, Slot, Task};
 
 use super::{is_current, policy, published_ports};
 use crate::schedule::is_on_drained_node;
@@ -18,12 +18,21 @@ use crate::volumes::groups::Member;
 pub(crate) fn awaited_ports(
     state: &State,
     (key, service): Member<'_>,
-    node: NodeId,
+    (slot, node): (Slot, NodeId),
     stopped: Option<&Task>,
 ) -> BTreeSet<AwaitedPort> {
     let is_newest = state.services.get(key).is_some_and(|newest| newest.version == service.version);
     if !state.supports(node, PROTOCOL_0_4) {
         return BTreeSet::new();
+    }
+    // The tasks that served for a lost one may have been lost with it, and are being replaced.
+    let last = state.tasks_in(key, slot).filter(|task| is_current(service, task)).max_by_key(|task| task.revision);
+    let is_unproven =
+        |task: &&Task| !task.status.ready && task.was_ready_for.is_none() && !task.awaited_ports.is_empty();
+    if let Some(lost) = last.filter(is_unproven).filter(|task| !state.is_up(task.node))
+        && !awaits_former_port(state, service, lost)
+    {
+        return lost.awaited_ports.clone();
     }
     let serves = |task: &&Task| task.is_active() && task.status.ready && state.is_up(task.node);
     let batch = usize::try_from(policy(service).parallelism).ok().filter(|batch| *batch > 0).unwrap_or(usize::MAX);

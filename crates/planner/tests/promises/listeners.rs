@@ -357,3 +357,16 @@ fn a_drain_awaits_the_port_of_the_version_that_it_moves() {
         assert_eq!(stages, [Stage::Starting], "a canary is no successor");
     }
 }
+
+#[test]
+fn the_port_is_still_awaited_after_the_loss_of_a_host_with_both_names_of_a_service() {
+    let web = service("web").start_first();
+    let mut cluster = deployed(1, site("web", &web, "1", 80));
+    cluster.deploy(site("renamed", &web, "2", 80));
+    cluster.decide();
+    cluster.join(2, 4_000, stack_testkit::cluster::GIB);
+    cluster.set_readiness(1, stack_model::Readiness::Down);
+    cluster.decide();
+    let [old, new] = ["app/web", "app/renamed"].map(|name| cluster.active(name).remove(0));
+    assert_eq!((node_number(&old), node_number(&new), ports(&new)), (2, 2, vec![80]));
+}
