@@ -543,7 +543,16 @@ fn stand_without_good_one<'a>(
     }
     let is_misplaced = is_current(service, incumbent);
     // A task that heals the slot with the stable version is not replaced before its node has seen it.
-    if !is_misplaced && incumbent.revision > service.version && incumbent.status.phase == Phase::Assigned {
+    let is_healing = !is_misplaced && incumbent.revision > service.version;
+    if is_healing && incumbent.status.phase == Phase::Assigned {
+        return SlotState::Busy;
+    }
+    // Nor while it starts, if the new version has yet to show that it listens.
+    let is_unproven =
+        |task: &&Task| is_current(service, task) && !task.awaited_ports.is_empty() && task.was_ready_for.is_none();
+    let (status, until) = (&incumbent.status, incumbent.created_at + stack_model::report::LISTEN_TIMEOUT);
+    if is_healing && !status.ready && !status.has_had_failure() && now < until && tasks.iter().any(is_unproven) {
+        needs.wake(until);
         return SlotState::Busy;
     }
     // The replacement task was already created and has exited.

@@ -370,3 +370,22 @@ fn the_port_is_still_awaited_after_the_loss_of_a_host_with_both_names_of_a_servi
     let [old, new] = ["app/web", "app/renamed"].map(|name| cluster.active(name).remove(0));
     assert_eq!((node_number(&old), node_number(&new), ports(&new)), (2, 2, vec![80]));
 }
+
+#[test]
+fn a_healed_old_task_gets_to_serve_before_a_version_that_never_listened_is_tried_again() {
+    let web = service("web").start_first();
+    let mut cluster = deployed(1, site("web", &web, "1", 80));
+    cluster.deploy(site("web", &web, "2", 80));
+    cluster.decide();
+    cluster.join(2, 4_000, stack_testkit::cluster::GIB);
+    cluster.set_readiness(1, stack_model::Readiness::Down);
+    cluster.decide();
+    let healed = cluster.active("app/web").remove(0);
+    cluster.report_phase(healed.id, Phase::Preparing, "pulling");
+    cluster.decide();
+    assert!(cluster.all_run("app/web", "1"));
+    cluster.say(healed.id, |status| (status.phase, status.ready) = (Phase::Running, true));
+    cluster.decide();
+    let new = cluster.active("app/web").into_iter().max_by_key(|task| task.revision).unwrap();
+    assert_eq!((ports(&new), new.held, cluster.ready("app/web")), (vec![80], false, 1));
+}
