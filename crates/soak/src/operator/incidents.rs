@@ -298,7 +298,8 @@ impl OnCall<'_> {
         if is_stale {
             // It could only go back two releases.
             self.execute("stack rollback shop")?;
-            self.check("12-rollback", &format!("serves {last}"))?;
+            // Replacements of lost tasks have the version of the backup, so a single request may miss the newer one.
+            self.eventually("12-rollback", &format!("serves {last}"))?;
         }
         self.release(Version::Good, false, false)?;
         if is_stale {
