@@ -204,6 +204,12 @@ fn context_outlives_its_original_controllers() {
     cluster.stack_ok(&["node", "rm", "--force", "node1"]);
     let nodes = cluster.stack_ok(&["--context", "node1", "node", "ls"]);
     assert!(!nodes.contains("node1"), "{nodes}");
+    // It closes its connections when it leaves, and a client does not repeat a write that may have arrived.
+    let socket = cluster.host("node1").stackd_socket;
+    cluster.wait("node1 to leave", || {
+        let output = text(&cluster.stack(&["--socket", socket.to_str().unwrap(), "node", "ls"]));
+        output.contains("not in a cluster").then_some(()).ok_or(output)
+    });
     let file = cluster.file("talk.yml", &talker(3, 1, 1));
     cluster.stack_ok(&["--context", "node1", "deploy", &file]);
     let learned = of("node1").expect("a context");
