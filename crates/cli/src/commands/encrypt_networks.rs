@@ -25,6 +25,7 @@ pub async fn run(session: &Session, encrypted: bool, verify: bool) -> Result<(),
         return Err(Failure::new(ExitCode::Failed, format!("nothing was changed, because {}", failure.message))
             .with_hint("see `stack doctor`. `--no-verify` skips the checks, and `--off` turns encryption off"));
     }
+    output::note("packets between two hosts are lost until both have converted; TCP sends them again");
     let EncryptionView { converted, kept } = set(&client, encrypted, BTreeSet::new()).await?;
     let mut outcome = wait_for_hosts(&client).await;
     if verify && outcome.is_ok() {
