@@ -25,13 +25,7 @@ pub(crate) fn awaited_ports(
     if !state.supports(node, PROTOCOL_0_4) {
         return BTreeSet::new();
     }
-    // The tasks that served for a lost one may have been lost with it, and are being replaced.
-    let last = state.tasks_in(key, slot).filter(|task| is_current(service, task)).max_by_key(|task| task.revision);
-    let is_unproven =
-        |task: &&Task| !task.status.ready && task.was_ready_for.is_none() && !task.awaited_ports.is_empty();
-    if let Some(lost) = last.filter(is_unproven).filter(|task| !state.is_up(task.node))
-        && !awaits_former_port(state, service, lost)
-    {
+    if let Some(lost) = lost_before_ready(state, (key, service), slot) {
         return lost.awaited_ports.clone();
     }
     let serves = |task: &&Task| task.is_active() && task.status.ready && state.is_up(task.node);
@@ -42,11 +36,8 @@ pub(crate) fn awaited_ports(
     let others = || state.tasks_of(key).filter(serves).filter(|task| is_newest || is_current(service, task));
     let is_served = others().nth(if stops_first { batch } else { 0 }).is_some();
     if !is_newest {
-        return others()
-            .next()
-            .filter(|_| is_served)
-            .map(|peer| of_stable(state, (key, service), peer))
-            .unwrap_or_default();
+        let peer = others().next().filter(|_| is_served);
+        return peer.map(|peer| of_stable(state, (key, service), peer)).unwrap_or_default();
     }
     let givers =
         state.services_of(&key.stack).take_while(|_| !service.spec.ports.is_empty()).filter_map(|(other, giver)| {
@@ -71,6 +62,13 @@ pub(crate) fn awaited_ports(
         .filter_map(|route| Some(AwaitedPort { port: route.port?, protocol: protocol(route), is_udp: false }))
         .chain(targets)
         .collect()
+}
+
+/// The tasks that served for such a one may have been lost with it, so its successor awaits the same ports.
+fn lost_before_ready<'a>(state: &'a State, (key, service): Member<'a>, slot: Slot) -> Option<&'a Task> {
+    let last = state.tasks_in(key, slot).filter(|task| is_current(service, task)).max_by_key(|task| task.revision)?;
+    let is_unproven = !last.status.ready && last.was_ready_for.is_none() && !last.awaited_ports.is_empty();
+    (is_unproven && !state.is_up(last.node) && !awaits_former_port(state, service, last)).then_some(last)
 }
 
 /// The stable version may lack listeners of the new one, so it awaits only what `peer`, a task of its own, serves.

@@ -358,28 +358,28 @@ fn a_drain_awaits_the_port_of_the_version_that_it_moves() {
     }
 }
 
-#[test]
-fn the_port_is_still_awaited_after_the_loss_of_a_host_with_both_names_of_a_service() {
+/// The only host had the old task and the new one, which has not listened yet.
+fn host_lost_during_release(new_name: &str) -> Cluster {
     let web = service("web").start_first();
     let mut cluster = deployed(1, site("web", &web, "1", 80));
-    cluster.deploy(site("renamed", &web, "2", 80));
+    cluster.deploy(site(new_name, &web, "2", 80));
     cluster.decide();
     cluster.join(2, 4_000, stack_testkit::cluster::GIB);
     cluster.set_readiness(1, stack_model::Readiness::Down);
     cluster.decide();
+    cluster
+}
+
+#[test]
+fn the_port_is_still_awaited_after_the_loss_of_a_host_with_both_names_of_a_service() {
+    let cluster = host_lost_during_release("renamed");
     let [old, new] = ["app/web", "app/renamed"].map(|name| cluster.active(name).remove(0));
     assert_eq!((node_number(&old), node_number(&new), ports(&new)), (2, 2, vec![80]));
 }
 
 #[test]
 fn a_healed_old_task_gets_to_serve_before_a_version_that_never_listened_is_tried_again() {
-    let web = service("web").start_first();
-    let mut cluster = deployed(1, site("web", &web, "1", 80));
-    cluster.deploy(site("web", &web, "2", 80));
-    cluster.decide();
-    cluster.join(2, 4_000, stack_testkit::cluster::GIB);
-    cluster.set_readiness(1, stack_model::Readiness::Down);
-    cluster.decide();
+    let mut cluster = host_lost_during_release("web");
     let healed = cluster.active("app/web").remove(0);
     cluster.report_phase(healed.id, Phase::Preparing, "pulling");
     cluster.decide();

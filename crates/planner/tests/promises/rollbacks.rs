@@ -2,11 +2,10 @@
 
 use stack_impact::rollback::with_late_evidence;
 use stack_model::ingress::IngressRoute;
-use stack_model::job::JobSchedule;
 use stack_model::lifecycle::{Dependency, DependencyCondition};
 use stack_model::release::ReleaseOutcome::{Failed, InProgress, Succeeded};
 use stack_model::release::{ReleaseKind, RolloutAction};
-use stack_model::spec::{FailureAction, Mount, MountSource};
+use stack_model::spec::FailureAction;
 use stack_model::swarm::AS_SENT;
 use stack_model::{Exit, Milliseconds, Phase, Readiness, StackSpec, TaskId};
 use stack_planner::Command;
@@ -22,7 +21,7 @@ fn version(image: &str) -> StackSpec {
     stack("app", [("web", service(image).start_first()), ("worker", service("worker"))])
 }
 
-fn at_version_3() -> Cluster {
+pub(crate) fn at_version_3() -> Cluster {
     let mut cluster = deployed(1, version("web:1"));
     for image in ["web:2", "web:3"] {
         cluster.deploy(version(image));
@@ -32,7 +31,7 @@ fn at_version_3() -> Cluster {
 }
 
 /// Returns whether it has started a release.
-fn roll_back(cluster: &mut Cluster, scope: Scope<'_>) -> bool {
+pub(crate) fn roll_back(cluster: &mut Cluster, scope: Scope<'_>) -> bool {
     let Some((target, spec)) = rollback_of(&with_late_evidence(&cluster.state, app(cluster)), scope) else {
         return false;
     };
@@ -42,7 +41,7 @@ fn roll_back(cluster: &mut Cluster, scope: Scope<'_>) -> bool {
     release(cluster, spec, only, options).unwrap().changed
 }
 
-fn running(cluster: &mut Cluster) -> Vec<String> {
+pub(crate) fn running(cluster: &mut Cluster) -> Vec<String> {
     cluster.settle_over_time();
     cluster.active("app/web").iter().map(|task| task.spec.container.image.reference.clone()).collect()
 }
@@ -356,16 +355,6 @@ fn a_stateless_version_that_has_failed_does_not_return_after_a_stop() {
 }
 
 #[test]
-fn the_lower_count_of_a_release_waits_for_its_migration_and_that_of_a_scaling_does_not() {
-    let mut cluster = Cluster::of_nodes(1);
-    migrate(&mut cluster, with_migration(1, |web| web.replicas(4)), Phase::Complete);
-    migrate(&mut cluster, with_migration(2, |web| web), Phase::Failed);
-    assert_eq!(running(&mut cluster), ["web:1"; 4]);
-    cluster.scale("app/web", 3);
-    assert_eq!(running(&mut cluster), ["web:1"; 3]);
-}
-
-#[test]
 fn a_rollback_does_not_return_to_the_maintenance_window_before_a_release() {
     let web = key("app/web").service;
     for scope in [Scope::Stack, Scope::Service(&web)] {
@@ -519,43 +508,6 @@ fn a_rollback_after_that_of_a_partial_release_undoes_only_the_earlier_failure() 
         assert_eq!(roll_back(&mut cluster, Scope::Stack), is_first);
         assert_eq!(*app(&cluster).spec, both("web:1", "worker:2"));
     }
-}
-
-#[test]
-fn the_lower_count_of_a_release_waits_until_its_version_works() {
-    let version = |image, count| stack("app", [("web", service(image).replicas(count))]);
-    for (count, works) in [(2, false), (4, false), (4, true)] {
-        let mut cluster = deployed(1, version("web:1", count));
-        cluster.deploy(version("web:2", 1));
-        if works {
-            assert_eq!((running(&mut cluster), outcomes(&cluster)), (vec!["web:2".to_owned()], vec![Succeeded; 2]));
-            continue;
-        }
-        crate::route_changes::settle_with_broken(&mut cluster, "web");
-        let surplus = cluster.active("app/web").into_iter().filter(|task| task.slot > stack_model::Slot::Replica(1));
-        assert_eq!((surplus.count(), outcomes(&cluster)), (count as usize - 1, vec![Succeeded, Failed]));
-        assert!(roll_back(&mut cluster, Scope::Stack));
-        assert_eq!(running(&mut cluster), vec!["web:1"; count as usize]);
-    }
-}
-
-#[test]
-fn surplus_tasks_do_not_keep_the_new_version_from_its_host() {
-    let mut cluster = deployed(1, stack("app", [("web", service("web:1").replicas(3))]));
-    let web = service("web:2").with(|spec| spec.placement.max_replicas_per_node = Some(1));
-    cluster.deploy(stack("app", [("web", web)]));
-    assert_eq!(running(&mut cluster), ["web:2"]);
-}
-
-#[test]
-fn the_lower_count_of_a_release_waits_for_its_promotion() {
-    let version =
-        |image, count| stack("app", [("web", service(image).replicas(count).with(|spec| spec.canary = Some(1)))]);
-    let mut cluster = deployed(1, version("web:1", 3));
-    cluster.deploy(version("web:2", 1));
-    assert_eq!(running(&mut cluster).iter().filter(|image| *image == "web:1").count(), 3);
-    control(&mut cluster, RolloutAction::Promote).unwrap();
-    assert_eq!(running(&mut cluster), ["web:2"]);
 }
 
 #[test]
@@ -830,93 +782,6 @@ fn a_scaling_that_an_undo_does_not_keep_is_named() {
     }
 }
 
-/// Deploys a version of `web` and of a job, and lets the runs of the job end like this.
-fn deploy_and_run(cluster: &mut Cluster, (web, job): (u32, u32), ends: &[Phase]) {
-    let schedule = JobSchedule { cron: "0 0 1 1 *".to_owned(), ..JobSchedule::default() };
-    let job = service(&format!("report:{job}")).job(1, 0).with(|spec| spec.schedule = Some(schedule));
-    cluster.deploy(stack("app", [("web", service(&format!("web:{web}"))), ("report", job)]));
-    settle_release(cluster);
-    for &end in ends {
-        cluster.must(Command::RunJob { service: key("app/report") });
-        end_newest(cluster, "app/report", end);
-    }
-}
-
-fn settle_release(cluster: &mut Cluster) {
-    for _ in 0..5 {
-        cluster.settle();
-        cluster.pass(10_000);
-    }
-}
-
-#[test]
-fn a_rollback_skips_a_scheduled_job_whose_runs_have_only_failed() {
-    let report = key("app/report").service;
-    let once_good: Vec<Phase> = [Phase::Complete].into_iter().chain([Phase::Failed; 30]).collect();
-    let cases = [(&[Phase::Failed][..], "report:1"), (&[], "report:2"), (&once_good, "report:2")];
-    for (scope, web) in [(Scope::Stack, "web:3"), (Scope::Service(&report), "web:4")] {
-        for (ends, job) in cases {
-            let mut cluster = Cluster::of_nodes(1);
-            deploy_and_run(&mut cluster, (1, 1), &[Phase::Complete]);
-            deploy_and_run(&mut cluster, (2, 2), &[]);
-            deploy_and_run(&mut cluster, (3, 2), ends);
-            deploy_and_run(&mut cluster, (4, 3), &[Phase::Failed; 25]);
-            let before = app(&cluster).clone();
-            assert!(roll_back(&mut cluster, scope));
-            let warned = warnings::of(&before, &app(&cluster).spec).concat();
-            assert_eq!(warned.contains("app/report does not return to revision"), job == "report:1", "{warned}");
-            settle_release(&mut cluster);
-            assert!(!roll_back(&mut cluster, scope));
-            let images =
-                ["app/web", "app/report"].map(|name| cluster.service(name).spec.container.image.reference.clone());
-            assert_eq!(images, [web, job], "{scope:?} {ends:?}");
-        }
-    }
-}
-
-#[test]
-fn a_scheduled_job_without_a_better_version_returns_with_a_warning() {
-    for has_earlier_release in [false, true] {
-        let mut cluster = if has_earlier_release { at_version_3() } else { Cluster::of_nodes(1) };
-        deploy_and_run(&mut cluster, (4, 1), &[Phase::Failed]);
-        deploy_and_run(&mut cluster, (5, 2), &[]);
-        let before = app(&cluster).clone();
-        assert!(roll_back(&mut cluster, Scope::Stack));
-        assert_eq!(cluster.service("app/report").spec.container.image.reference, "report:1");
-        let expected = "app/report returns to a version whose runs have only failed";
-        assert_eq!(warnings::of(&before, &app(&cluster).spec), [expected]);
-    }
-}
-
-#[test]
-fn a_failed_job_stays_known_across_schedules_labels_and_a_redeploy() {
-    let changes: [fn(&mut Cluster); 3] = [
-        |cluster| edit_job(cluster, |job| job.schedule.iter_mut().for_each(|one| one.cron = "0 0 2 2 *".to_owned())),
-        |cluster| edit_job(cluster, |job| drop(job.labels.insert("a".to_owned(), "b".to_owned()))),
-        |cluster| {
-            assert!(roll_back(cluster, Scope::Stack));
-            settle_release(cluster);
-            deploy_and_run(cluster, (1, 2), &[]);
-        },
-    ];
-    for change in changes {
-        let mut cluster = Cluster::of_nodes(1);
-        deploy_and_run(&mut cluster, (1, 1), &[Phase::Complete]);
-        deploy_and_run(&mut cluster, (1, 2), &[Phase::Failed]);
-        change(&mut cluster);
-        deploy_and_run(&mut cluster, (1, 3), &[Phase::Failed]);
-        assert!(roll_back(&mut cluster, Scope::Stack));
-        assert_eq!(cluster.service("app/report").spec.container.image.reference, "report:1");
-    }
-}
-
-fn edit_job(cluster: &mut Cluster, change: fn(&mut stack_model::ServiceSpec)) {
-    let mut spec = StackSpec::clone(&app(cluster).spec);
-    change(spec.services.get_mut(&key("app/report").service).unwrap());
-    cluster.deploy(spec);
-    settle_release(cluster);
-}
-
 #[test]
 fn a_scaling_survives_the_undo_of_releases_that_have_only_carried_it() {
     let both = |web, worker| stack("app", [("web", service(web).start_first()), ("worker", service(worker))]);
@@ -936,127 +801,4 @@ fn a_scaling_survives_the_undo_of_releases_that_have_only_carried_it() {
     control(&mut cluster, RolloutAction::Resume).unwrap();
     control(&mut cluster, RolloutAction::Abort).unwrap();
     assert_eq!(running(&mut cluster), ["web:1"; 3]);
-}
-
-#[test]
-fn the_automatic_rollback_of_a_service_undoes_the_lower_count_of_its_release_and_no_scaling() {
-    let version = |image, count| {
-        stack("app", [("web", service(image).replicas(count).start_first().on_failure(FailureAction::Rollback))])
-    };
-    for (scaled, expected) in [(None, 4), (Some(2), 2)] {
-        let mut cluster = deployed(1, version("web:1", 4));
-        cluster.deploy(version("web:bad", 1));
-        scaled.into_iter().for_each(|count| _ = cluster.scale("app/web", count));
-        end_newest(&mut cluster, "app/web", Phase::Failed);
-        assert_eq!(running(&mut cluster), vec!["web:1"; expected]);
-        cluster.scale("app/web", 1);
-        assert_eq!(running(&mut cluster), ["web:1"]);
-    }
-}
-
-#[test]
-fn a_reservation_or_a_mount_does_not_end_the_old_tasks_before_a_lower_count_or_a_new_name_works() {
-    let tmpfs: MountSource = serde_json::from_str(r#"{"tmpfs": {}}"#).unwrap();
-    let mounts =
-        [None, Some(Mount { target: "/d".to_owned(), read_only: false, source: tmpfs }), Some(read_only_path())];
-    for (name, mount) in ["web", "site"].into_iter().flat_map(|name| mounts.iter().map(move |mount| (name, mount))) {
-        let version = |name, image, count| {
-            let web = service(image).replicas(count).reserve_memory(u64::from(mount.is_none()));
-            stack("app", [(name, web.with(|spec| spec.container.mounts.extend(mount.clone())))])
-        };
-        let mut cluster = deployed(1, version("web", "web:1", 3));
-        cluster.deploy(version(name, "web:2", 1));
-        crate::route_changes::settle_with_broken(&mut cluster, name);
-        let old = cluster.active("app/web").into_iter().filter(|task| task.spec.container.image.reference == "web:1");
-        assert!(old.count() >= 2, "{name} {mount:?}");
-    }
-}
-
-#[test]
-fn the_lower_count_of_a_rollback_waits_until_its_version_works() {
-    let version = |image, count| stack("app", [("web", service(image).replicas(count))]);
-    let mut cluster = deployed(1, version("web:1", 1));
-    cluster.deploy(version("web:2", 3));
-    cluster.settle_over_time();
-    assert!(roll_back(&mut cluster, Scope::Stack));
-    crate::route_changes::settle_with_broken(&mut cluster, "web");
-    let surplus = cluster.active("app/web").into_iter().filter(|task| task.slot > stack_model::Slot::Replica(1));
-    assert_eq!((surplus.count(), outcomes(&cluster)), (2, vec![Succeeded, Succeeded, Failed]));
-}
-
-#[test]
-fn the_surplus_tasks_of_a_failed_release_are_healed_and_yield_to_no_other_service() {
-    let web = |image, count| {
-        service(image).replicas(count).reserve_memory(1).with(|spec| spec.container.mounts.push(read_only_path()))
-    };
-    let mut cluster = deployed(2, stack("app", [("web", web("web:1", 2))]));
-    let other = service("other").replicas(3).at_most_per_node(1);
-    cluster.deploy(stack("app", [("web", web("web:bad", 1)), ("other", other)]));
-    crate::route_changes::settle_with_broken(&mut cluster, "web");
-    let surplus = |cluster: &Cluster| {
-        cluster.active("app/web").into_iter().find(|task| task.slot == stack_model::Slot::Replica(2)).unwrap()
-    };
-    let host = surplus(&cluster).node;
-    cluster.set_readiness(if host == stack_testkit::cluster::node(1) { 1 } else { 2 }, Readiness::Down);
-    cluster.settle_over_time();
-    let healed = surplus(&cluster);
-    assert!(healed.node != host && healed.status.ready && healed.spec.container.image.reference == "web:1");
-}
-
-#[test]
-fn a_release_of_only_a_lower_count_keeps_the_replicas_that_work() {
-    let version = |count| stack("app", [("web", service("web:1").replicas(count))]);
-    let mut cluster = deployed(1, version(3));
-    let first = cluster.active("app/web").into_iter().find(|task| task.slot == stack_model::Slot::Replica(1)).unwrap();
-    cluster.report_phase(first.id, Phase::Failed, "broken");
-    cluster.deploy(version(1));
-    crate::route_changes::settle_with_broken(&mut cluster, "web");
-    assert_eq!(cluster.active("app/web").iter().filter(|task| task.status.ready).count(), 2);
-}
-
-fn read_only_path() -> Mount {
-    let source = serde_json::from_str(r#"{"bind": {"path": "/srv/settings"}}"#).unwrap();
-    Mount { target: "/d".to_owned(), read_only: true, source }
-}
-
-#[test]
-fn surplus_tasks_stay_through_a_failed_rename() {
-    let mut cluster = deployed(1, stack("app", [("web", service("web:1").replicas(3))]));
-    for name in ["web", "site"] {
-        cluster.deploy(stack("app", [(name, service("web:bad"))]));
-        crate::route_changes::settle_with_broken(&mut cluster, name);
-    }
-    assert!(cluster.active("app/web").iter().filter(|task| task.status.ready).count() >= 2);
-}
-
-#[test]
-fn only_as_many_surplus_tasks_stop_as_a_dependency_needs_room() {
-    let mut cluster = Cluster::of_nodes(1);
-    let third = cluster.state.nodes.values().next().unwrap().description.memory_bytes * 3 / 10;
-    cluster.deploy(stack("app", [("web", service("web:1").replicas(3).reserve_memory(third))]));
-    cluster.settle_over_time();
-    let needs = Dependency::default();
-    let web =
-        service("web:bad").reserve_memory(third).with(|spec| _ = spec.depends_on.insert(key("app/db").service, needs));
-    cluster.deploy(stack("app", [("web", web), ("db", service("db").reserve_memory(third))]));
-    crate::route_changes::settle_with_broken(&mut cluster, "web");
-    let surplus = cluster.active("app/web").into_iter().filter(|task| task.slot > stack_model::Slot::Replica(1));
-    assert_eq!((surplus.count(), cluster.active("app/db").len()), (1, 1));
-}
-
-#[test]
-fn a_rename_on_full_hosts_stops_only_the_replicas_that_it_needs_room_for() {
-    let mut cluster = Cluster::of_nodes(1);
-    let third = cluster.state.nodes.values().next().unwrap().description.memory_bytes * 3 / 10;
-    cluster.deploy(stack("app", [("web", service("web:1").replicas(3).reserve_memory(third))]));
-    cluster.settle_over_time();
-    let mut good = cluster.clone();
-    good.deploy(stack("app", [("site", service("web:2").replicas(3).reserve_memory(third))]));
-    assert_eq!((running(&mut good).len(), good.active("app/site").len()), (0, 3));
-
-    cluster.deploy(stack("app", [("site", service("web:bad").reserve_memory(third))]));
-    crate::route_changes::settle_with_broken(&mut cluster, "site");
-    assert_eq!(cluster.active("app/web").len(), 2);
-    let warnings = stack_impact::handovers::of_scaling(&cluster.state, &[(key("app/site"), 0)].into());
-    assert!(warnings.first().unwrap().starts_with("this also ends app/web,"), "{warnings:?}");
 }
