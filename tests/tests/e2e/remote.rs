@@ -151,6 +151,9 @@ fn hosts_with_sshd_become_a_cluster_with_one_command_each() {
     }
     let created = lab.stack("cluster create ssh://root@198.18.0.11 --name lab");
     assert!(created.status.success() && text(&created).matches("hint:").count() == 1, "{}", text(&created));
+    for note in ["reach this one at 198.18.0.11, by default on 4600/tcp", "between hosts is not encrypted"] {
+        assert!(text(&created).contains(note), "{}", text(&created));
+    }
     lab.stack_ok("node add ssh://root@198.18.0.12 --role controller");
     lab.stack_ok("node add ssh://root@198.18.0.13:22");
     let listed: Vec<Value> = serde_json::from_str(&lab.stack_ok("node ls --format json")).expect("JSON");
