@@ -5,6 +5,7 @@ mod copies;
 mod data;
 mod gaps;
 mod hosts;
+mod paths;
 mod releases;
 mod services;
 
@@ -15,6 +16,7 @@ use stack_model::{Milliseconds, ServiceKey, StackName, Timestamp};
 use stack_planner::State;
 
 pub use self::hosts::{MAX_VOTERS, STEP_HINT, STEP_KEY, is_voting, public_part};
+pub use self::paths::broken_paths;
 pub use self::services::is_server;
 use crate::one_line;
 
@@ -108,6 +110,7 @@ pub fn find(state: &State, now: Timestamp) -> Vec<Finding> {
     let mut findings = BTreeMap::new();
     let all = hosts::find(state)
         .into_iter()
+        .chain(paths::find(state))
         .chain(services::find(state, now))
         .chain(data::find(state, now))
         .chain(copies::find(state));

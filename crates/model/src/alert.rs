@@ -5,6 +5,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use crate::id::NodeId;
 use crate::name::{ServiceKey, StackName};
 use crate::time::{Milliseconds, Timestamp};
 
@@ -303,6 +304,16 @@ pub enum MailTls {
     /// From the start of the connection.
     Implicit,
     None,
+}
+
+/// A host that does not respond to the probes of another one through their overlay networks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
+pub struct BrokenPath {
+    pub to: NodeId,
+    /// Whether the networks are encrypted, and so use other ports.
+    pub encrypted: bool,
+    /// It does respond to packets far below the MTU.
+    pub only_large_packets: bool,
 }
 
 /// The memory of a host, as in `/proc/meminfo`.

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use stack_model::alert::{
-    Alert, AlertKind, AlertReceiver, AlertSettings, AlertStatus, DiskUsage, Notification, Problem, Silence,
+    Alert, AlertKind, AlertReceiver, AlertSettings, AlertStatus, BrokenPath, DiskUsage, Notification, Problem, Silence,
 };
 use stack_model::{Milliseconds, NodeId, TaskId, Timestamp};
 
@@ -89,6 +89,9 @@ pub struct Observations {
     /// The chains of other firewalls that drop the traffic of containers.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub blocking_chains: BTreeMap<NodeId, String>,
+    /// Each with the node that has probed it.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub broken_paths: BTreeSet<(NodeId, BrokenPath)>,
 }
 
 impl Observations {

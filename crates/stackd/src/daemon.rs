@@ -661,6 +661,9 @@ impl Daemon {
             standalone,
         );
         let session = Arc::new(session);
+        let (broken_paths, paths) = watch::channel(Default::default());
+        let probes = stack_agent::network::paths::monitor(node, networks.clone(), broken_paths);
+        self.member_tasks.spawn(self.member_tasks.token().run_until_cancelled_owned(probes));
         self.member_tasks.spawn(ingress.run(node, Arc::clone(&session), networks, self.member_tasks.token()));
         let access = crate::access::follow(
             Arc::clone(&session),
@@ -668,7 +671,7 @@ impl Daemon {
             self.configuration.state_directory.clone(),
         );
         self.member_tasks.spawn(self.member_tasks.token().run_until_cancelled_owned(access));
-        let resources = usage.report(Arc::clone(&session));
+        let resources = usage.report(Arc::clone(&session), paths);
         self.member_tasks.spawn(self.member_tasks.token().run_until_cancelled_owned(resources));
         loaded.sharing().begin(&session);
         self.engine.images().share_with(Arc::new(loaded.sharing().clone()));

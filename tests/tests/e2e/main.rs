@@ -36,6 +36,7 @@ mod moves;
 mod networks;
 mod operations;
 mod output;
+mod paths;
 mod placement;
 mod recovery;
 mod registry;

@@ -90,7 +90,7 @@ pub async fn examine(
             .collect::<Vec<_>>()
     });
     let daemons: BTreeMap<NodeId, SocketAddr> = others.iter().map(|host| (host.node, host.address)).collect();
-    let on_networks = networks::examine(networks, &daemons);
+    let on_networks = networks::examine(networks, node, &daemons);
     let (probed, reached, looked, on_networks) = tokio::join!(probing, connecting, looking, on_networks);
     let mut findings = looked.unwrap_or_default();
     findings.extend(on_networks);

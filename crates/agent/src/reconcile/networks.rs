@@ -112,6 +112,11 @@ impl Networks {
         self.wanted.borrow().clone()
     }
 
+    /// Reads the desired state without a copy.
+    pub(crate) fn with_wanted<T>(&self, read: impl FnOnce(&HostNetworks) -> T) -> T {
+        read(&self.wanted.borrow())
+    }
+
     /// Applies a new assignment's networks.
     pub fn assign(&self, assigned: &BTreeMap<String, AssignedNetwork>) {
         self.wanted.send_if_modified(|desired| {

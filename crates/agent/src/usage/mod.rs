@@ -24,10 +24,11 @@ use stack_api::tasks::usage::{HostUsage, TaskUsage};
 use stack_api::usage_history::{HostHistory, HostHistoryRequest, HostLoad, UsageTotals};
 use stack_engine::Engine;
 use stack_engine::container::{Container, ContainerState};
-use stack_model::alert::{MemoryUsage, OOM_WINDOW};
+use stack_model::alert::{BrokenPath, MemoryUsage, OOM_WINDOW};
 use stack_model::{ServiceKey, TaskId};
 use stack_network::Firewalls;
 use stack_proxy::protocol::RequestCounts;
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::ingress::Ingress;
@@ -194,19 +195,30 @@ impl Usage {
     }
 
     /// Tells the leader what its alerts need to know of this host. Never returns.
-    pub async fn report(self, session: Arc<Session>) {
+    pub async fn report(self, session: Arc<Session>, mut paths: watch::Receiver<BTreeSet<BrokenPath>>) {
         let firewalls = Firewalls::open().ok();
         loop {
             let disk = disk::measure(self.state_directory.clone()).await;
             let blocking_chain = firewalls.as_ref().and_then(|firewalls| firewalls.blocking_chain().ok()?);
             let oom_kills = self.known().oom_kills.keys().copied().collect();
             let failing_services = std::mem::take(&mut self.known().failing_services).into_iter().collect();
-            let report =
-                |node| ResourceReport { node, disk, memory: memory(), blocking_chain, oom_kills, failing_services };
+            let broken_paths = paths.borrow_and_update().clone();
+            let report = |node| ResourceReport {
+                node,
+                disk,
+                memory: memory(),
+                blocking_chain,
+                broken_paths,
+                oom_kills,
+                failing_services,
+            };
             if let Err(error) = session.report_resources(report).await {
                 tracing::debug!(%error, "could not report the conditions of this host");
             }
-            tokio::time::sleep(REPORT_INTERVAL).await;
+            tokio::select! {
+                () = tokio::time::sleep(REPORT_INTERVAL) => {}
+                Ok(()) = paths.changed() => {}
+            }
         }
     }
 

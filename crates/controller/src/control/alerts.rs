@@ -110,6 +110,7 @@ pub(super) struct Evaluation {
 impl Evaluation {
     pub(super) fn new(control: &Control) -> Self {
         control.inner.resources.lock().clear();
+        control.inner.last_heard.lock().clear();
         Self::default()
     }
 
@@ -128,7 +129,13 @@ impl Evaluation {
             Vec::new()
         };
         let reported = control.inner.resources.lock();
+        let paths = |node: &NodeId| {
+            reported.get(node).filter(|_| state.controllers_support(PROTOCOL_0_4)).map(|report| &report.broken_paths)
+        };
+        let last_heard = control.inner.last_heard.lock().clone();
+        let has_heartbeats = |node: &NodeId| last_heard.get(node).is_some_and(|at| at.elapsed() < SILENCE_TIMEOUT);
         Observations {
+            broken_paths: rules::broken_paths(state, control.inner.store.time(), paths, has_heartbeats),
             full_disks: full_disks(state, &reported),
             low_memory: low_memory(state, &reported),
             blocking_chains: blocking_chains(state, &reported),

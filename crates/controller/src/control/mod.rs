@@ -58,6 +58,7 @@ struct Inner {
     metrics: Arc<Metrics>,
     /// Nodes that sent a heartbeat since the last tick.
     heard: Mutex<BTreeSet<NodeId>>,
+    last_heard: Mutex<BTreeMap<NodeId, std::time::Instant>>,
     /// The incarnation that represents each node.
     incarnations: Mutex<Incarnations>,
     /// The hosts that have or are receiving image blobs.
@@ -94,6 +95,7 @@ impl Control {
             store,
             metrics,
             heard: Mutex::default(),
+            last_heard: Mutex::default(),
             incarnations,
             sources: Mutex::default(),
             reports,
@@ -140,6 +142,7 @@ impl Control {
     pub fn heard(&self, node: NodeId) {
         self.inner.metrics.heartbeats.inc();
         self.inner.heard.lock().insert(node);
+        self.inner.last_heard.lock().insert(node, std::time::Instant::now());
     }
 
     /// Records a host's claim to a node. Returns the address of a recently rejected clone, if any.

@@ -1,0 +1,72 @@
+//! `stack status` for hosts that both reach the leader, and not each other.
+
+use stack_testenv::namespaced::{NamespacedCluster, text};
+
+use crate::cluster;
+use crate::networks::on_host;
+
+const INPUT: &str = "type filter hook input priority 0";
+
+fn deploy(cluster: &NamespacedCluster, name: &str, network: &str) {
+    let idle = "image: 'busybox:test', command: [sleep, '9999'], stop_grace_period: 0s, deploy: {mode: global}";
+    let project = format!("name: {name}\nservices: {{idle: {{{idle}}}}}\nnetworks: {{default: {{{network}}}}}");
+    cluster.stack_ok(&["deploy", &cluster.file("app.yml", &project), "--stable", "0s"]);
+}
+
+fn nft(cluster: &NamespacedCluster, host: &str, rules: &str) {
+    on_host(cluster, host, &["nft", rules]).unwrap();
+}
+
+/// Waits for exactly this problem, with this cause.
+fn wait_for_problem(cluster: &NamespacedCluster, hosts: &str, cause: &str) {
+    cluster.wait(cause, || {
+        let status = cluster.stack_ok(&["status"]);
+        let summary = format!("critical: traffic of containers is lost between {hosts} ");
+        let is_alone = status.matches("is lost between").count() == 1 && status.matches(" networks ").count() == 1;
+        (is_alone && status.replace('\n', " ").contains(&summary) && status.contains(cause)).then_some(()).ok_or(status)
+    });
+}
+
+fn wait_for_no_problems(cluster: &NamespacedCluster) {
+    cluster.wait("no problems", || {
+        let status = cluster.stack(&["status", "--exit-code"]);
+        status.status.success().then_some(()).ok_or(text(&status))
+    });
+}
+
+#[test]
+fn a_broken_path_between_two_workers_is_a_problem_and_a_strict_input_firewall_is_none() {
+    let cluster = cluster(3, 1, &[]);
+    deploy(&cluster, "shop", "");
+    // The tasks respond for node1, and only over TCP.
+    let strict = "ip protocol icmp drop; ct state established accept; iifname \"stack*\" drop";
+    nft(&cluster, "node1", &format!("table inet strict {{ chain in {{ {INPUT}; {strict}; }}; }}"));
+    let blocked = format!("ip saddr {} udp dport 4792 drop", cluster.host("node2").address);
+    nft(&cluster, "node3", &format!("table inet wall {{ chain in {{ {INPUT}; {blocked}; }}; }}"));
+    wait_for_problem(&cluster, "node3 and node2", "on unencrypted networks probes get no response");
+    nft(&cluster, "node3", "delete table inet wall");
+    wait_for_no_problems(&cluster);
+    cluster.down();
+}
+
+#[test]
+fn blocked_tunnels_and_a_small_path_mtu_are_named() {
+    let cluster = cluster(2, 1, &[]);
+    deploy(&cluster, "plain", "");
+    deploy(&cluster, "secret", "x-stack-encrypted: true, enable_ipv4: false, enable_ipv6: true");
+    let block = |rule: &str| {
+        let rules = format!(
+            "add table inet wall; flush table inet wall; table inet wall {{ chain in {{ {INPUT}; {rule}; }}; }}"
+        );
+        nft(&cluster, "node2", &rules);
+    };
+    block("udp dport 4794-4795 drop");
+    wait_for_problem(&cluster, "node2 and node1", "on encrypted networks probes get no response");
+    block("udp dport 4792 udp length > 1400 drop");
+    wait_for_problem(&cluster, "node2 and node1", "on unencrypted networks only small packets pass");
+    let doctor = text(&cluster.stack(&["doctor"]));
+    assert!(doctor.contains("responds only to small packets"), "{doctor}");
+    nft(&cluster, "node2", "delete table inet wall");
+    wait_for_no_problems(&cluster);
+    cluster.down();
+}
