@@ -42,7 +42,7 @@ fn services_that_are_kept_apart_keep_their_copies() {
 
 #[test]
 fn incidents_end_with_the_last_good_release_and_the_right_alerts() {
-    stack_testenv::require(&["docker"]);
+    stack_testenv::require(&["docker", "nft"]);
     soak(1, 8, &["--incidents"]);
 }
 

@@ -53,6 +53,8 @@ pub enum Incident {
         number: usize,
         entries: usize,
     },
+    /// For a while, the firewall of this host drops the packets of overlay networks.
+    BrokenPath(usize),
     /// Another team tries its token on the stacks.
     OtherTeam,
     /// All controllers are lost, and the cluster is restored. The backup may be older than the last release.
@@ -115,6 +117,9 @@ pub fn generate(seed: u64) -> Vec<Incident> {
                 detach: random.percent(50),
             });
         }
+    }
+    if random.percent(30) {
+        incidents.insert(1 + random.below(incidents.len()), Incident::BrokenPath(1 + random.below(4)));
     }
     incidents
 }

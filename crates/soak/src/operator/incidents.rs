@@ -117,6 +117,7 @@ impl OnCall<'_> {
             Incident::Clients(ref clients) => self.alternate_clients(clients),
             Incident::JobVersions(ref work) => self.roll_back_job(work),
             Incident::Traffic(event) => self.under_traffic(event),
+            Incident::BrokenPath(number) => self.break_path(number),
             Incident::OtherTeam => self.check("7-other-team", "other_team_is_confined"),
         }
     }
@@ -263,6 +264,18 @@ impl OnCall<'_> {
         }
         self.must("break_replicas 0")?;
         self.eventually("6-no-resolution", "was_told '.status == \"resolved\"'")
+    }
+
+    fn break_path(&mut self, number: usize) -> Result<(), End> {
+        self.free_disk()?;
+        self.causes.push("path:");
+        let key = format!(".key == \"path:node{number}\"");
+        self.must(&format!("block_overlay node{number}"))?;
+        self.eventually("4-broken-path", &format!("has_problem '{key}'"))?;
+        self.eventually("6-no-alert", &format!("was_told_of '{key} and .status == \"firing\"'"))?;
+        self.must(&format!("unblock_overlay node{number}"))?;
+        self.eventually("6-no-resolution", &format!("was_told_of '{key} and .status == \"resolved\"'"))?;
+        self.must("stack rm mesh")
     }
 
     fn replace_controller(&mut self, number: usize, entries: usize) -> Result<(), End> {

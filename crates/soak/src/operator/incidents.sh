@@ -74,12 +74,23 @@ problems() { stack status --format json | jq "[.problems[] | .problem // . | sel
 lacks_problem() { problems "$1" | jq -e 'length == 0' >/dev/null; }
 has_problem() { problems "$1" | jq -e 'length > 0' >/dev/null; }
 notifications() { jq -s "[.[].notifications[] | .alert.problem + {status, id}] | unique_by(.id) | map(select($1))" "$WORK/pager/got"; }
-# break_replicas COUNT: only later notifications count for `was_told`.
+# Only later notifications count for `was_told_of`.
+mark_notifications() { notifications true | jq 'last.id // 0' >"$WORK/last-notification"; }
+# break_replicas COUNT
 break_replicas() {
-    notifications true | jq 'last.id // 0' >"$WORK/last-notification"
+    mark_notifications
     for slot in 1 2; do if [ $slot -le "$1" ]; then : >"$WORK/broken/$slot"; else rm -f "$WORK/broken/$slot"; fi; done
 }
-was_told() { notifications ".stack == \"api\" and .id > $(cat "$WORK/last-notification") and $1" | jq -e 'length > 0' >/dev/null; }
+was_told_of() { notifications ".id > $(cat "$WORK/last-notification") and $1" | jq -e 'length > 0' >/dev/null; }
+was_told() { was_told_of ".stack == \"api\" and $1"; }
+nft_on() { nsenter --net --target "$(dev ls --format json | jq -er ".[] | select(.name == \"$1\").pid")" nft "$2"; }
+# Whatever has become of the other stacks, `mesh` has tasks on several hosts.
+block_overlay() {
+    echo "services: {idle: {$box, command: [sleep, '99999'], ports: ['8090:80'], deploy: {replicas: 4}}}" >mesh.yml
+    stack deploy -n mesh mesh.yml --stable 0s && mark_notifications &&
+        nft_on "$1" 'table inet wall { chain in { type filter hook input priority 0; udp dport 4792 drop; }; }'
+}
+unblock_overlay() { nft_on "$1" 'delete table inet wall'; }
 # only_alerts_for REGEX
 only_alerts_for() { notifications ".key | test(\"^($1)\") | not" | jq -ec '., length == 0'; }
 
