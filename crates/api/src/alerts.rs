@@ -111,9 +111,9 @@ pub struct ResourceReport {
     /// The nftables chain of another firewall that drops the traffic of containers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub blocking_chain: Option<String>,
-    /// The hosts with containers that it cannot reach through overlay networks.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub broken_paths: BTreeSet<BrokenPath>,
+    /// The hosts with containers that it cannot reach through overlay networks. `None` until it has probed for long enough.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub broken_paths: Option<BTreeSet<BrokenPath>>,
     /// The tasks in which the OOM killer has killed a process in the last 10 minutes.
     pub oom_kills: Vec<TaskId>,
     /// The services for which its proxy has counted errors since the last report.

@@ -661,7 +661,7 @@ impl Daemon {
             standalone,
         );
         let session = Arc::new(session);
-        let (broken_paths, paths) = watch::channel(Default::default());
+        let (broken_paths, paths) = watch::channel(None);
         let probes = stack_agent::network::paths::monitor(node, networks.clone(), broken_paths);
         self.member_tasks.spawn(self.member_tasks.token().run_until_cancelled_owned(probes));
         self.member_tasks.spawn(ingress.run(node, Arc::clone(&session), networks, self.member_tasks.token()));

@@ -44,6 +44,12 @@ fn a_broken_path_between_two_workers_is_a_problem_and_a_strict_input_firewall_is
     let blocked = format!("ip saddr {} udp dport 4792 drop", cluster.host("node2").address);
     nft(&cluster, "node3", &format!("table inet wall {{ chain in {{ {INPUT}; {blocked}; }}; }}"));
     wait_for_problem(&cluster, "node3 and node2", "on unencrypted networks probes get no response");
+    for host in ["node2", "node3"] {
+        cluster.dev(&["restart", host, "--daemon"]);
+    }
+    // Neither the first report of a new daemon nor a gap between two tasks ends the problem.
+    cluster.stack_ok(&["restart", "shop/idle"]);
+    assert!(cluster.stack_ok(&["status"]).contains("is lost between node3 and node2"));
     nft(&cluster, "node3", "delete table inet wall");
     wait_for_no_problems(&cluster);
     cluster.down();
@@ -52,6 +58,7 @@ fn a_broken_path_between_two_workers_is_a_problem_and_a_strict_input_firewall_is
 #[test]
 fn blocked_tunnels_and_a_small_path_mtu_are_named() {
     let cluster = cluster(2, 1, &[]);
+    deploy(&cluster, "narrow", "driver_opts: {com.docker.network.driver.mtu: '1280'}");
     deploy(&cluster, "plain", "");
     deploy(&cluster, "secret", "x-stack-encrypted: true, enable_ipv4: false, enable_ipv6: true");
     let block = |rule: &str| {

@@ -9,22 +9,24 @@ use stack_api::examination::{Finding, Verdict};
 use stack_model::NodeId;
 use stack_network::Firewalls;
 
-use crate::network::paths::{Fault, Path, PathKey, paths, probe};
+use crate::network::paths::{Fault, Path, Peer, paths, probe};
 use crate::reconcile::networks::HostNetworks;
 
-/// Probes every path once. `others` has the addresses of the daemons, whose port an input firewall is likely to admit.
+/// Probes one network of each peer, if possible one with containers there. `others` has the addresses of the daemons, whose port an input firewall is likely to admit.
 pub(crate) async fn examine(
     networks: &HostNetworks,
     own: NodeId,
     others: &BTreeMap<NodeId, SocketAddr>,
 ) -> Vec<Finding> {
-    let paths = paths(networks, own);
-    let probes = paths.iter().filter_map(|(key, path)| {
-        let daemon = *others.get(&key.node)?;
-        Some(async move { probe(path, daemon.port()).await.err().map(|fault| failure(daemon, *key, path, fault)) })
+    let mut all: Vec<_> = paths(networks, own).into_iter().collect();
+    all.sort_by_key(|(_, path)| !path.containers.is_empty());
+    let paths: BTreeMap<Peer, Path> = all.into_iter().map(|(key, path)| (key.peer, path)).collect();
+    let probes = paths.iter().filter_map(|(peer, path)| {
+        let daemon = *others.get(&peer.node)?;
+        Some(async move { probe(path, daemon.port()).await.err().map(|fault| failure(daemon, *peer, path, fault)) })
     });
     let failures: Vec<Finding> = join_all(probes).await.into_iter().flatten().collect();
-    let hosts: BTreeSet<NodeId> = paths.keys().map(|key| key.node).filter(|node| others.contains_key(node)).collect();
+    let hosts: BTreeSet<NodeId> = paths.keys().map(|peer| peer.node).filter(|node| others.contains_key(node)).collect();
     if failures.is_empty() && !hosts.is_empty() {
         let noun = if hosts.len() == 1 { "host responds" } else { "hosts respond" };
         return vec![Finding::fine("containers", format!("{} other {noun} on the container networks", hosts.len()))];
@@ -32,7 +34,7 @@ pub(crate) async fn examine(
     failures
 }
 
-fn failure(daemon: SocketAddr, key: PathKey, path: &Path, fault: Fault) -> Finding {
+fn failure(daemon: SocketAddr, peer: Peer, path: &Path, fault: Fault) -> Finding {
     let place = format!("at {} on network `{}`", path.host, path.network);
     let (symptom, hint) = match fault {
         Fault::LargePacketsLost => (
@@ -41,7 +43,7 @@ fn failure(daemon: SocketAddr, key: PathKey, path: &Path, fault: Fault) -> Findi
         ),
         Fault::NoResponse => (
             format!("does not respond {place}: containers on the two hosts cannot reach each other"),
-            match (path.containers.is_empty(), key.is_encrypted) {
+            match (path.containers.is_empty(), peer.is_encrypted) {
                 (true, _) => {
                     "allow direct traffic between the hosts on the overlay UDP port, without NAT. If that is open, the host's \
                      input firewall may drop only this probe: it has no task to respond instead"

@@ -195,7 +195,7 @@ impl Usage {
     }
 
     /// Tells the leader what its alerts need to know of this host. Never returns.
-    pub async fn report(self, session: Arc<Session>, mut paths: watch::Receiver<BTreeSet<BrokenPath>>) {
+    pub async fn report(self, session: Arc<Session>, mut paths: watch::Receiver<Option<BTreeSet<BrokenPath>>>) {
         let firewalls = Firewalls::open().ok();
         loop {
             let disk = disk::measure(self.state_directory.clone()).await;

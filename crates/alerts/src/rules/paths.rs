@@ -14,7 +14,8 @@ const SETTLING_TIME: Milliseconds = Milliseconds::from_seconds(20);
 const MAX_PATHS: usize = 100;
 const MAX_NAMES: usize = 3;
 
-/// The paths to record, each with the host that has probed it. A new leader keeps those of a host until that has `reported`.
+/// The paths to record, each with the host that has probed it. Those of a host stay until it has `reported`, also to a new
+/// leader or after its restart.
 pub fn broken_paths<'a>(
     state: &State,
     now: Timestamp,

@@ -130,7 +130,7 @@ impl Evaluation {
         };
         let reported = control.inner.resources.lock();
         let paths = |node: &NodeId| {
-            reported.get(node).filter(|_| state.controllers_support(PROTOCOL_0_4)).map(|report| &report.broken_paths)
+            reported.get(node).filter(|_| state.controllers_support(PROTOCOL_0_4))?.broken_paths.as_ref()
         };
         let last_heard = control.inner.last_heard.lock().clone();
         let has_heartbeats = |node: &NodeId| last_heard.get(node).is_some_and(|at| at.elapsed() < SILENCE_TIMEOUT);

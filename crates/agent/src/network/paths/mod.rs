@@ -3,7 +3,7 @@
 mod monitor;
 mod probe;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use stack_model::NodeId;
@@ -16,14 +16,21 @@ use crate::reconcile::networks::HostNetworks;
 /// A container may have a firewall of its own, so one is not enough.
 const MAX_CONTAINERS: usize = 3;
 
-/// Plain and encrypted networks use different ports, so there are up to two paths to a host.
+/// Each network has its own MTU, devices and routes, so one does not stand for another.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct PathKey {
+    vni: u32,
+    pub(crate) peer: Peer,
+}
+
+/// What a failure is reported for. Plain and encrypted networks use different ports.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Peer {
     pub(crate) node: NodeId,
     pub(crate) is_encrypted: bool,
 }
 
-/// The addresses of one network that stands for a path.
+/// The addresses of this host and another one on a network.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Path {
     pub(crate) network: String,
@@ -32,11 +39,13 @@ pub(crate) struct Path {
     pub(crate) host: IpAddr,
     /// Some of its serving tasks and standalone containers, which are not.
     pub(crate) containers: Vec<IpAddr>,
+    /// Also tasks that do not serve.
+    has_tasks: bool,
 }
 
-/// Pure. The paths to all hosts that share a network with `own`.
+/// Pure. The paths to the other hosts of each network.
 pub(crate) fn paths(networks: &HostNetworks, own: NodeId) -> BTreeMap<PathKey, Path> {
-    let mut paths = BTreeMap::<PathKey, Path>::new();
+    let mut paths = BTreeMap::new();
     for (assigned, document) in networks.assigned.keys().filter_map(|name| networks.whole(name)) {
         let Some(source) = assigned.addresses.first().map(ipnet::IpNet::addr) else { continue };
         let tasks = document.endpoints.values().filter(|task| task.state == EndpointState::Serving);
@@ -48,16 +57,18 @@ pub(crate) fn paths(networks: &HostNetworks, own: NodeId) -> BTreeMap<PathKey, P
                 of_node.extend(addresses.first());
             }
         }
+        let with_tasks: BTreeSet<NodeId> = document.endpoints.values().map(|task| task.node).collect();
         for (&node, host) in document.hosts.iter().filter(|(node, _)| **node != own) {
             let Some(&host) = host.addresses.first() else { continue };
             let containers = containers.remove(&node).unwrap_or_default();
-            let path = Path { network: document.name.clone(), source, host, containers };
-            // Only IPv4 is probed with large packets.
-            let rank = |path: &Path| (!path.containers.is_empty(), path.host.is_ipv4(), path.containers.len());
-            let key = PathKey { node, is_encrypted: assigned.encrypted };
-            if paths.get(&key).is_none_or(|known| rank(known) < rank(&path)) {
-                paths.insert(key, path);
-            }
+            let path = Path {
+                network: document.name.clone(),
+                source,
+                host,
+                containers,
+                has_tasks: with_tasks.contains(&node),
+            };
+            paths.insert(PathKey { vni: assigned.vni, peer: Peer { node, is_encrypted: assigned.encrypted } }, path);
         }
     }
     paths

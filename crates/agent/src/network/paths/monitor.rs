@@ -8,7 +8,7 @@ use stack_model::NodeId;
 use stack_model::alert::BrokenPath;
 use tokio::sync::watch;
 
-use super::{Fault, PathKey, paths, probe};
+use super::{Fault, PathKey, Peer, paths, probe};
 use crate::reconcile::networks::Networks;
 
 const INTERVAL: Duration = Duration::from_secs(5);
@@ -18,57 +18,68 @@ const PATHS_PER_ROUND: usize = 8;
 const FAILED_ROUNDS: u32 = 3;
 const DISCARD_PORT: u16 = 9;
 
-/// Pure. The paths that have failed in the last round, and where the next one continues.
+struct Failure {
+    key: PathKey,
+    fault: Fault,
+    rounds: u32,
+}
+
+/// Pure. The failures of the last round, and where the next one continues.
+#[derive(Default)]
 struct Rounds {
-    failures: BTreeMap<PathKey, (Fault, u32)>,
-    last: PathKey,
+    /// One for each peer, so that its networks do not fill the rounds.
+    failures: BTreeMap<Peer, Failure>,
+    last: Option<PathKey>,
+    count: u32,
 }
 
 impl Rounds {
-    /// Each host starts behind itself, so that all hosts are probed soon.
-    fn new(own: NodeId) -> Self {
-        Self { failures: BTreeMap::new(), last: PathKey { node: own, is_encrypted: true } }
+    fn has_failed(&self, key: &PathKey) -> bool {
+        self.failures.get(&key.peer).is_some_and(|failure| failure.key == *key)
     }
 
-    /// Those that have failed, then the others in turn.
+    /// The paths that have failed, then those to other peers in turn.
     fn choose(&mut self, all: &BTreeSet<PathKey>) -> Vec<PathKey> {
-        let mut chosen: Vec<PathKey> = self.failures.keys().filter(|key| all.contains(key)).copied().collect();
-        let last = self.last;
-        let others = all.iter().filter(|key| **key > last).chain(all.range(..=last));
-        for &key in others.filter(|key| !self.failures.contains_key(key)).take(PATHS_PER_ROUND - chosen.len()) {
+        self.failures.retain(|_, failure| all.contains(&failure.key));
+        let mut chosen: Vec<PathKey> = self.failures.values().map(|failure| failure.key).collect();
+        let (later, earlier): (Vec<_>, Vec<_>) = all.iter().copied().partition(|key| Some(*key) > self.last);
+        let others = later.into_iter().chain(earlier).filter(|key| !self.failures.contains_key(&key.peer));
+        for key in others.take(PATHS_PER_ROUND - chosen.len()) {
             chosen.push(key);
-            self.last = key;
+            self.last = Some(key);
         }
         chosen
     }
 
-    /// Returns the paths whose failure has lasted.
-    fn record(&mut self, results: Vec<(PathKey, Result<(), Fault>)>) -> BTreeSet<BrokenPath> {
+    /// Returns the paths whose failure has lasted, or `None` while it is too early to tell.
+    fn record(&mut self, results: Vec<(PathKey, Result<(), Fault>)>) -> Option<BTreeSet<BrokenPath>> {
         let before = std::mem::take(&mut self.failures);
-        for (key, result) in results {
-            let count = before.get(&key).map_or(1, |(_, count)| count.saturating_add(1));
-            self.failures.extend(result.err().map(|fault| (key, (fault, count))));
+        for (key, fault) in results.into_iter().filter_map(|(key, result)| Some((key, result.err()?))) {
+            let rounds = before.get(&key.peer).map_or(1, |failure| failure.rounds.saturating_add(1));
+            self.failures.insert(key.peer, Failure { key, fault, rounds });
         }
-        let lasting = self.failures.iter().filter(|(_, (_, count))| *count >= FAILED_ROUNDS);
-        let broken = lasting.map(|(key, (fault, _))| BrokenPath {
-            to: key.node,
-            encrypted: key.is_encrypted,
-            only_large_packets: *fault == Fault::LargePacketsLost,
+        self.count = self.count.saturating_add(1);
+        let lasting = self.failures.iter().filter(|(_, failure)| failure.rounds >= FAILED_ROUNDS);
+        let broken = lasting.map(|(peer, failure)| BrokenPath {
+            to: peer.node,
+            encrypted: peer.is_encrypted,
+            only_large_packets: failure.fault == Fault::LargePacketsLost,
         });
-        broken.collect()
+        (self.count >= FAILED_ROUNDS).then(|| broken.collect())
     }
 }
 
 /// Keeps `broken` current. Never returns.
-pub async fn monitor(own: NodeId, networks: Networks, broken: watch::Sender<BTreeSet<BrokenPath>>) {
-    let mut rounds = Rounds::new(own);
+pub async fn monitor(own: NodeId, networks: Networks, broken: watch::Sender<Option<BTreeSet<BrokenPath>>>) {
+    let mut rounds = Rounds::default();
     let mut ticks = tokio::time::interval(INTERVAL);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
         let mut paths = networks.with_wanted(|wanted| paths(wanted, own));
-        // Nothing is sent to a host without containers, and its silence could be that of its input firewall.
-        paths.retain(|_, path| !path.containers.is_empty());
+        // Nothing is sent to a host without containers, and its silence could be that of its input firewall. But the restart of
+        // its only task does not end a failure.
+        paths.retain(|key, path| !path.containers.is_empty() || (path.has_tasks && rounds.has_failed(key)));
         let chosen = rounds.choose(&paths.keys().copied().collect());
         let chosen = chosen.into_iter().filter_map(|key| paths.remove_entry(&key));
         let probes: Vec<_> = chosen.map(|(key, path)| async move { (key, probe(&path, DISCARD_PORT).await) }).collect();
@@ -81,40 +92,52 @@ pub async fn monitor(own: NodeId, networks: Networks, broken: watch::Sender<BTre
 mod tests {
     use super::*;
 
-    fn key(number: u128) -> PathKey {
-        PathKey { node: NodeId::from_bits(number), is_encrypted: false }
+    fn paths(networks: u32, nodes: u128) -> BTreeSet<PathKey> {
+        let peer = |number| Peer { node: NodeId::from_bits(number), is_encrypted: false };
+        (1..=networks).flat_map(|vni| (1..=nodes).map(move |node| PathKey { vni, peer: peer(node) })).collect()
     }
 
-    fn round(rounds: &mut Rounds, all: &BTreeSet<PathKey>, silent: &[u128]) -> (Vec<PathKey>, Vec<u128>) {
+    /// Returns the probed paths and the reported nodes.
+    fn round(
+        rounds: &mut Rounds,
+        all: &BTreeSet<PathKey>,
+        fails: impl Fn(u32, u128) -> bool,
+    ) -> (Vec<PathKey>, Option<Vec<u128>>) {
         let chosen = rounds.choose(all);
-        let result = |key: &PathKey| if silent.contains(&key.node.bits()) { Err(Fault::NoResponse) } else { Ok(()) };
+        let result = |key: &PathKey| if fails(key.vni, key.peer.node.bits()) { Err(Fault::NoResponse) } else { Ok(()) };
         let broken = rounds.record(chosen.iter().map(|key| (*key, result(key))).collect());
-        (chosen, broken.iter().map(|path| path.to.bits()).collect())
+        (chosen, broken.map(|broken| broken.iter().map(|path| path.to.bits()).collect()))
     }
 
     #[test]
-    fn only_a_lasting_failure_is_reported() {
-        let (mut rounds, all) = (Rounds::new(key(1).node), BTreeSet::from([key(2), key(3)]));
-        let silent: [&[u128]; 7] = [&[2], &[2], &[], &[2], &[2], &[2, 3], &[3]];
-        let reported = silent.map(|silent| round(&mut rounds, &all, silent).1);
-        assert_eq!(reported, [vec![], vec![], vec![], vec![], vec![], vec![2], vec![]]);
-        assert_eq!(round(&mut rounds, &all, &[3]).1, [3]);
-        assert!(round(&mut rounds, &BTreeSet::from([key(2)]), &[3]).1.is_empty());
+    fn only_a_lasting_failure_is_reported_and_a_new_daemon_reports_nothing_before_it_knows() {
+        let (mut rounds, all) = (Rounds::default(), paths(1, 2));
+        let silent: [&[u128]; 8] = [&[1], &[1], &[], &[1], &[1], &[1, 2], &[2], &[2]];
+        let reported = silent.map(|silent| round(&mut rounds, &all, |_, node| silent.contains(&node)).1);
+        assert_eq!(reported[..2], [None, None]);
+        assert_eq!(reported[2..], [vec![], vec![], vec![], vec![1], vec![], vec![2]].map(Some));
+        assert_eq!(round(&mut rounds, &paths(1, 1), |_, node| node == 2).1, Some(vec![]));
+    }
+
+    #[test]
+    fn a_working_network_does_not_hide_a_broken_one_and_a_broken_peer_no_other() {
+        let (mut rounds, all) = (Rounds::default(), paths(20, 2));
+        let reported: Vec<_> =
+            (0..12).map(|_| round(&mut rounds, &all, |vni, node| node == 1 || vni == 20).1).collect();
+        assert_eq!(reported[2], Some(vec![1]));
+        assert!(reported[5..].iter().all(|nodes| *nodes == Some(vec![1, 2])), "{reported:?}");
     }
 
     #[test]
     fn rounds_are_bounded_and_reach_every_path_beside_a_broken_one() {
-        let (mut rounds, all): (_, BTreeSet<_>) = (Rounds::new(key(50).node), (1..=70).map(key).collect());
-        let (mut probed, mut broken) = (BTreeSet::new(), Vec::new());
+        let (mut rounds, all, mut probed) = (Rounds::default(), paths(1, 70), BTreeSet::new());
         for _ in 0..10 {
-            let (chosen, reported) = round(&mut rounds, &all, &[51]);
+            let (chosen, _) = round(&mut rounds, &all, |_, node| node == 1);
             assert_eq!(BTreeSet::from_iter(&chosen).len(), PATHS_PER_ROUND);
             probed.extend(chosen);
-            broken = reported;
         }
-        assert_eq!((probed, broken), (all.clone(), vec![51]));
-        let everything: Vec<u128> = (1..=70).collect();
-        let counts: Vec<usize> = (0..4).map(|_| round(&mut rounds, &all, &everything).1.len()).collect();
-        assert_eq!(counts, [1, 1, PATHS_PER_ROUND, PATHS_PER_ROUND]);
+        assert_eq!(probed, all);
+        let counts: Vec<_> = (0..4).map(|_| round(&mut rounds, &all, |_, _| true).1.map(|nodes| nodes.len())).collect();
+        assert_eq!(counts, [1, 1, PATHS_PER_ROUND, PATHS_PER_ROUND].map(Some));
     }
 }
