@@ -35,12 +35,20 @@ fn wait_for_no_problems(cluster: &NamespacedCluster) {
 }
 
 #[test]
-fn a_broken_path_between_two_workers_is_a_problem_and_a_strict_input_firewall_is_none() {
+fn a_broken_path_between_two_workers_is_a_problem_and_strict_host_firewalls_change_nothing() {
     let cluster = cluster(3, 1, &[]);
     deploy(&cluster, "shop", "");
-    // The tasks respond for node1, and only over TCP.
-    let strict = "ip protocol icmp drop; ct state established accept; iifname \"stack*\" drop";
-    nft(&cluster, "node1", &format!("table inet strict {{ chain in {{ {INPUT}; {strict}; }}; }}"));
+    deploy(&cluster, "six", "enable_ipv4: false, enable_ipv6: true");
+    // The hosts themselves cannot use the networks, but their containers can.
+    for (host, verdict) in [("node1", "drop"), ("node2", "reject"), ("node3", "reject")] {
+        let input = format!("chain in {{ {INPUT}; iifname \"stack*\" {verdict}; }}");
+        let output = format!("chain out {{ type filter hook output priority 0; oifname \"stack*\" {verdict}; }}");
+        nft(&cluster, host, &format!("table inet strict {{ {input}; {output}; }}"));
+    }
+    cluster.wait("no failure in doctor", || {
+        let doctor = cluster.stack(&["doctor"]);
+        doctor.status.success().then_some(()).ok_or(text(&doctor))
+    });
     let blocked = format!("ip saddr {} udp dport 4792 drop", cluster.host("node2").address);
     nft(&cluster, "node3", &format!("table inet wall {{ chain in {{ {INPUT}; {blocked}; }}; }}"));
     wait_for_problem(&cluster, "node3 and node2", "on unencrypted networks probes get no response");

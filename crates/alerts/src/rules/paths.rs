@@ -25,8 +25,9 @@ pub fn broken_paths<'a>(
     let known = &state.alerts.observations.broken_paths;
     let kept = known.iter().filter(|(from, _)| reported(from).is_none()).copied();
     let new = state.nodes.keys().flat_map(|from| reported(from).into_iter().flatten().map(|path| (*from, *path)));
-    // With a long `node_timeout`, probes notice a dead host first.
-    let new = new.filter(|entry| has_heartbeats(&entry.1.to) || known.contains(entry));
+    // Only a daemon that has probed also responds. With a long `node_timeout`, probes notice a dead host before the leader.
+    let should_respond = |node: &NodeId| reported(node).is_some() && has_heartbeats(node);
+    let new = new.filter(|entry| should_respond(&entry.1.to) || known.contains(entry));
     let is_settled = |id: NodeId| {
         state.is_up(id) && state.nodes.get(&id).is_some_and(|node| now.since(node.readiness_since) >= SETTLING_TIME)
     };

@@ -30,7 +30,7 @@ fn observe(cluster: &mut Cluster, reports: &[(u64, &[u64])], without_heartbeats:
 
 #[test]
 fn the_firewall_of_one_host_is_one_problem() {
-    let reports: [(u64, &[u64]); 5] = [(1, &[2, 3]), (2, &[1]), (4, &[1]), (5, &[1, 6]), (6, &[1, 5, 99])];
+    let reports: [(u64, &[u64]); 6] = [(1, &[2, 3]), (2, &[1]), (3, &[]), (4, &[1]), (5, &[1, 6]), (6, &[1, 5, 99])];
     let expected = ["node-1 and node-2, node-3, node-4 and 2 more", "node-6 and node-5"];
     assert_eq!(observe(&mut settled(6), &reports, &[]), expected);
 }
@@ -38,7 +38,7 @@ fn the_firewall_of_one_host_is_one_problem() {
 #[test]
 fn a_new_leader_keeps_a_path_until_its_host_reports() {
     let mut cluster = settled(3);
-    assert_eq!(observe(&mut cluster, &[(1, &[2])], &[]), ["node-2 and node-1"]);
+    assert_eq!(observe(&mut cluster, &[(1, &[2]), (2, &[])], &[]), ["node-2 and node-1"]);
     assert_eq!(observe(&mut cluster, &[(3, &[])], &[1, 2]), ["node-2 and node-1"]);
     assert_eq!(observe(&mut cluster, &[(1, &[2])], &[2]), ["node-2 and node-1"]);
     assert!(observe(&mut cluster, &[(1, &[])], &[]).is_empty());
@@ -46,7 +46,7 @@ fn a_new_leader_keeps_a_path_until_its_host_reports() {
 
 #[test]
 fn a_dead_host_is_no_broken_path_before_its_timeout_or_after_its_return() {
-    let (mut cluster, reports): (_, &[(u64, &[u64])]) = (settled(2), &[(1, &[2])]);
+    let (mut cluster, reports): (_, &[(u64, &[u64])]) = (settled(2), &[(1, &[2]), (2, &[])]);
     assert!(observe(&mut cluster, reports, &[2]).is_empty());
     cluster.set_readiness(2, Readiness::Down);
     cluster.pass(60_000);
@@ -55,4 +55,9 @@ fn a_dead_host_is_no_broken_path_before_its_timeout_or_after_its_return() {
     assert!(observe(&mut cluster, reports, &[]).is_empty());
     cluster.pass(20_000);
     assert_eq!(observe(&mut cluster, reports, &[]), ["node-2 and node-1"]);
+}
+
+#[test]
+fn a_host_that_sends_no_probes_is_not_expected_to_respond() {
+    assert!(observe(&mut settled(2), &[(1, &[2])], &[]).is_empty());
 }

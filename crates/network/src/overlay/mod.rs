@@ -10,6 +10,7 @@
 
 mod containers;
 mod difference;
+pub mod echo;
 mod errors;
 mod kernel;
 mod names;

@@ -1,20 +1,18 @@
 //! The paths to other hosts through overlay networks. Two hosts can both reach the leader and still lose all packets between them.
 
 mod monitor;
-mod probe;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::net::IpAddr;
 
 use stack_model::NodeId;
 use stack_model::network::EndpointState;
+use stack_network::overlay::echo::{self, Fault, Target};
+use stack_network::overlay::{OverlayConfig, link_address};
 
 pub use self::monitor::monitor;
-pub(crate) use self::probe::{Fault, probe};
 use crate::reconcile::networks::HostNetworks;
-
-/// A container may have a firewall of its own, so one is not enough.
-const MAX_CONTAINERS: usize = 3;
 
 /// Each network has its own MTU, devices and routes, so one does not stand for another.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -30,15 +28,15 @@ pub(crate) struct Peer {
     pub(crate) is_encrypted: bool,
 }
 
-/// The addresses of this host and another one on a network.
+/// Another host on a network.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Path {
     pub(crate) network: String,
-    source: IpAddr,
-    /// The other host's own address, which is behind its input firewall.
+    target: Target,
+    /// Its own address.
     pub(crate) host: IpAddr,
-    /// Some of its serving tasks and standalone containers, which are not.
-    pub(crate) containers: Vec<IpAddr>,
+    /// The address of one of its serving tasks or standalone containers.
+    pub(crate) container: Option<IpAddr>,
     /// Also tasks that do not serve.
     has_tasks: bool,
 }
@@ -47,29 +45,31 @@ pub(crate) struct Path {
 pub(crate) fn paths(networks: &HostNetworks, own: NodeId) -> BTreeMap<PathKey, Path> {
     let mut paths = BTreeMap::new();
     for (assigned, document) in networks.assigned.keys().filter_map(|name| networks.whole(name)) {
-        let Some(source) = assigned.addresses.first().map(ipnet::IpNet::addr) else { continue };
-        let tasks = document.endpoints.values().filter(|task| task.state == EndpointState::Serving);
-        let members = tasks.map(|task| (task.node, &task.addresses));
-        let mut containers = BTreeMap::<NodeId, Vec<IpAddr>>::new();
-        for (node, addresses) in members.chain(document.guests.values().map(|guest| (guest.node, &guest.addresses))) {
-            let of_node = containers.entry(node).or_default();
-            if of_node.len() < MAX_CONTAINERS {
-                of_node.extend(addresses.first());
-            }
-        }
+        let serving = document.endpoints.values().filter(|task| task.state == EndpointState::Serving);
+        let standalone = document.guests.values().map(|guest| (guest.node, guest.addresses.first()));
+        let containers: BTreeMap<_, _> =
+            standalone.chain(serving.map(|task| (task.node, task.addresses.first()))).collect();
         let with_tasks: BTreeSet<NodeId> = document.endpoints.values().map(|task| task.node).collect();
         for (&node, host) in document.hosts.iter().filter(|(node, _)| **node != own) {
-            let Some(&host) = host.addresses.first() else { continue };
-            let containers = containers.remove(&node).unwrap_or_default();
+            let Some(&address) = host.addresses.first() else { continue };
             let path = Path {
                 network: document.name.clone(),
-                source,
-                host,
-                containers,
+                target: Target { vni: assigned.vni, mac: link_address(host.addresses.iter().copied()) },
+                host: address,
+                container: containers.get(&node).copied().flatten().copied(),
                 has_tasks: with_tasks.contains(&node),
             };
             paths.insert(PathKey { vni: assigned.vni, peer: Peer { node, is_encrypted: assigned.encrypted } }, path);
         }
     }
     paths
+}
+
+/// The result for each path. Hosts of 0.3 do not respond.
+pub(crate) async fn probe(paths: impl Iterator<Item = &Path>) -> io::Result<Vec<Result<(), Fault>>> {
+    let targets: Vec<Target> = paths.map(|path| path.target).collect();
+    if targets.is_empty() {
+        return Ok(Vec::new());
+    }
+    tokio::task::spawn_blocking(move || echo::ask(&OverlayConfig::default().prefix, &targets)).await?
 }

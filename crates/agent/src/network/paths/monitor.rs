@@ -1,14 +1,16 @@
 //! Probes the paths to the hosts that have containers, a few in each round.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::time::Duration;
 
-use futures::future::join_all;
 use stack_model::NodeId;
 use stack_model::alert::BrokenPath;
+use stack_network::overlay::OverlayConfig;
+use stack_network::overlay::echo::{Fault, Responder};
 use tokio::sync::watch;
 
-use super::{Fault, PathKey, Peer, paths, probe};
+use super::{PathKey, Peer, paths, probe};
 use crate::reconcile::networks::Networks;
 
 const INTERVAL: Duration = Duration::from_secs(5);
@@ -16,7 +18,6 @@ const INTERVAL: Duration = Duration::from_secs(5);
 const PATHS_PER_ROUND: usize = 8;
 /// Longer than a new member of a network or a lost WireGuard handshake needs.
 const FAILED_ROUNDS: u32 = 3;
-const DISCARD_PORT: u16 = 9;
 
 struct Failure {
     key: PathKey,
@@ -69,21 +70,44 @@ impl Rounds {
     }
 }
 
-/// Keeps `broken` current. Never returns.
+/// Keeps `broken` current, and responds to the probes of other hosts. Never returns.
 pub async fn monitor(own: NodeId, networks: Networks, broken: watch::Sender<Option<BTreeSet<BrokenPath>>>) {
+    let mut is_logged = false;
+    loop {
+        let error = match Responder::open(&OverlayConfig::default().prefix) {
+            Ok(responder) => tokio::select! {
+                error = responder.run() => error,
+                error = probe_in_rounds(own, &networks, &broken) => error,
+            },
+            Err(error) => error,
+        };
+        if !std::mem::replace(&mut is_logged, true) {
+            tracing::warn!(%error, "could not probe the paths to other hosts; retrying");
+        }
+        broken.send_if_modified(|before| before.take().is_some());
+        tokio::time::sleep(INTERVAL).await;
+    }
+}
+
+async fn probe_in_rounds(
+    own: NodeId,
+    networks: &Networks,
+    broken: &watch::Sender<Option<BTreeSet<BrokenPath>>>,
+) -> io::Error {
     let mut rounds = Rounds::default();
     let mut ticks = tokio::time::interval(INTERVAL);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
         let mut paths = networks.with_wanted(|wanted| paths(wanted, own));
-        // Nothing is sent to a host without containers, and its silence could be that of its input firewall. But the restart of
-        // its only task does not end a failure.
-        paths.retain(|key, path| !path.containers.is_empty() || (path.has_tasks && rounds.has_failed(key)));
-        let chosen = rounds.choose(&paths.keys().copied().collect());
-        let chosen = chosen.into_iter().filter_map(|key| paths.remove_entry(&key));
-        let probes: Vec<_> = chosen.map(|(key, path)| async move { (key, probe(&path, DISCARD_PORT).await) }).collect();
-        let now = rounds.record(join_all(probes).await);
+        // Nothing is sent to a host without containers. But the restart of its only task does not end a failure.
+        paths.retain(|key, path| path.container.is_some() || (path.has_tasks && rounds.has_failed(key)));
+        let chosen: BTreeSet<PathKey> = rounds.choose(&paths.keys().copied().collect()).into_iter().collect();
+        paths.retain(|key, _| chosen.contains(key));
+        let now = match probe(paths.values()).await {
+            Ok(results) => rounds.record(chosen.into_iter().zip(results).collect()),
+            Err(error) => return error,
+        };
         broken.send_if_modified(|before| std::mem::replace(before, now.clone()) != now);
     }
 }
