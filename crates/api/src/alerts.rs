@@ -114,6 +114,9 @@ pub struct ResourceReport {
     /// The hosts with containers that it cannot reach through overlay networks. `None` until it has probed for long enough.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub broken_paths: Option<BTreeSet<BrokenPath>>,
+    /// Why it does not serve the routes, although it should.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub proxy_problem: Option<String>,
     /// The tasks in which the OOM killer has killed a process in the last 10 minutes.
     pub oom_kills: Vec<TaskId>,
     /// The services for which its proxy has counted errors since the last report.

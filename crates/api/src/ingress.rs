@@ -83,7 +83,7 @@ pub struct ProxyStatus {
     pub pid: Option<u32>,
     /// Open connections of clients.
     pub connections: u64,
-    /// Why it does not run, or could not start.
+    /// Why it does not run, or could not start. With a probe, also why it reaches no tasks.
     pub problem: Option<String>,
     /// Why certificates could not be loaded, by host name.
     pub certificate_errors: BTreeMap<String, String>,

@@ -89,6 +89,8 @@ pub struct Observations {
     /// The chains of other firewalls that drop the traffic of containers.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub blocking_chains: BTreeMap<NodeId, String>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub proxy_problems: BTreeMap<NodeId, String>,
     /// Each with the node that has probed it.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub broken_paths: BTreeSet<(NodeId, BrokenPath)>,

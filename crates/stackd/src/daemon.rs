@@ -664,14 +664,14 @@ impl Daemon {
         let (broken_paths, paths) = watch::channel(None);
         let probes = stack_agent::network::paths::monitor(node, networks.clone(), broken_paths);
         self.member_tasks.spawn(self.member_tasks.token().run_until_cancelled_owned(probes));
-        self.member_tasks.spawn(ingress.run(node, Arc::clone(&session), networks, self.member_tasks.token()));
+        self.member_tasks.spawn(ingress.clone().run(node, Arc::clone(&session), networks, self.member_tasks.token()));
         let access = crate::access::follow(
             Arc::clone(&session),
             Arc::clone(credentials),
             self.configuration.state_directory.clone(),
         );
         self.member_tasks.spawn(self.member_tasks.token().run_until_cancelled_owned(access));
-        let resources = usage.report(Arc::clone(&session), paths);
+        let resources = usage.report(Arc::clone(&session), ingress, paths);
         self.member_tasks.spawn(self.member_tasks.token().run_until_cancelled_owned(resources));
         loaded.sharing().begin(&session);
         self.engine.images().share_with(Arc::new(loaded.sharing().clone()));

@@ -77,7 +77,7 @@ fn failure(daemon: SocketAddr, peer: Peer, path: &Path, fault: Fault) -> Finding
                 }
                 (false, false) => "allow direct traffic between the hosts on the overlay UDP port, without NAT",
                 (_, true) => {
-                    "allow the UDP ports of WireGuard between the hosts, and the input from its interfaces, as with \
+                    "allow the UDP ports of WireGuard between the hosts, and the input and output of its interfaces, as with \
                      `nft add rule inet filter input iifname '\"stackw*\"' accept`"
                 }
             },

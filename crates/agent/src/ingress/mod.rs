@@ -4,6 +4,7 @@
 //! proxy has finished its requests.
 
 mod access_log;
+mod firewall;
 mod options;
 pub(crate) mod probe;
 mod translate;
@@ -33,6 +34,10 @@ const BIND_ATTEMPTS: u32 = 10;
 const BIND_INTERVAL: Duration = Duration::from_millis(100);
 /// How often the proxy is asked whether a draining task still has requests.
 const DRAIN_INTERVAL: Duration = Duration::from_millis(25);
+/// Our own rules reject a backend that has just ended, and a proxy that has crashed is started again.
+const CONFIRMATION_DELAY: Duration = Duration::from_secs(1);
+const BLOCKED: &str =
+    "the output firewall of its host blocks connections to tasks, and needs the rule `oifname \"stack*\" accept`";
 const POLL_BACKOFF: Duration = Duration::from_secs(1);
 
 /// The ingress of this host. Cheap to clone.
@@ -103,10 +108,28 @@ impl Ingress {
         taken.map(|address| format!("another process listens on port {}", address.port()))
     }
 
+    /// Why this host does not serve the routes, although it should.
+    pub(crate) async fn problem(&self) -> Option<String> {
+        let find = || {
+            let (problem, runs) = {
+                let status = self.status.borrow();
+                (status.problem.clone(), status.pid.is_some())
+            };
+            let backends = Arc::clone(&self.backends.borrow());
+            problem.or_else(|| (runs && firewall::is_blocking(&backends)).then(|| BLOCKED.to_owned()))
+        };
+        find()?;
+        tokio::time::sleep(CONFIRMATION_DELAY).await;
+        find()
+    }
+
     pub async fn status(&self, ProxyRequest { preflight, probe, connect }: ProxyRequest) -> ProxyStatus {
         let mut status = self.status.borrow().clone();
         status.restored.clone_from(&self.document.borrow().restored);
         if let Some(prefix) = probe {
+            if status.problem.is_none() {
+                status.problem = self.problem().await;
+            }
             let backends = Arc::clone(&self.backends.borrow());
             status.accepts = probe::local_backends(&backends, &prefix).await;
             if !status.accepts.is_empty() {

@@ -195,13 +195,19 @@ impl Usage {
     }
 
     /// Tells the leader what its alerts need to know of this host. Never returns.
-    pub async fn report(self, session: Arc<Session>, mut paths: watch::Receiver<Option<BTreeSet<BrokenPath>>>) {
+    pub async fn report(
+        self,
+        session: Arc<Session>,
+        ingress: Ingress,
+        mut paths: watch::Receiver<Option<BTreeSet<BrokenPath>>>,
+    ) {
         let firewalls = Firewalls::open().ok();
         loop {
             let disk = disk::measure(self.state_directory.clone()).await;
             let blocking_chain = firewalls.as_ref().and_then(|firewalls| firewalls.blocking_chain().ok()?);
             let oom_kills = self.known().oom_kills.keys().copied().collect();
             let failing_services = std::mem::take(&mut self.known().failing_services).into_iter().collect();
+            let proxy_problem = ingress.problem().await;
             let broken_paths = paths.borrow_and_update().clone();
             let report = |node| ResourceReport {
                 node,
@@ -209,6 +215,7 @@ impl Usage {
                 memory: memory(),
                 blocking_chain,
                 broken_paths,
+                proxy_problem,
                 oom_kills,
                 failing_services,
             };

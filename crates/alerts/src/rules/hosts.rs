@@ -1,4 +1,4 @@
-//! Pure. Hosts that are down, the quorum, full disks, low memory and firewalls.
+//! Pure. Hosts that are down, the quorum, full disks, low memory, firewalls and proxies.
 
 use stack_impact::host_volumes;
 use stack_model::alert::{AlertKind, DiskUsage, Problem};
@@ -36,6 +36,10 @@ pub(super) fn find(state: &State) -> Vec<Finding> {
         findings.extend(disk.map(|disk| full_disk(node, disk)));
         findings.extend(state.alerts.observations.low_memory.contains(&node.id).then(|| low_memory(node)));
         findings.extend(state.alerts.observations.blocking_chains.get(&node.id).map(|chain| firewall(node, chain)));
+        // A drained host fails its health URL, so no client needs its proxy.
+        let serves = state.is_up(node.id) && node.availability != Availability::Drain;
+        let problem = state.alerts.observations.proxy_problems.get(&node.id).filter(|_| serves);
+        findings.extend(problem.map(|problem| proxy(node, problem)));
     }
     findings.extend(state.alerts.failed_steps.iter().map(|(step, failure)| {
         let summary = format!("the leader's step {step} has failed");
@@ -164,6 +168,15 @@ fn firewall(node: &Node, chain: &str) -> Finding {
     Finding::new(format!("firewall:{name}"), AlertKind::HostDown, name, summary, hint)
         .details([format!("the nftables chain `{chain}` forwards no new connections"), LAST_CHOICE.to_owned()])
         .caused_by([host_key(name)])
+}
+
+fn proxy(node: &Node, problem: &str) -> Finding {
+    let (name, summary) = (&node.name, format!("the proxy on {} does not work", node.name));
+    let hint =
+        "correct that, or set `ingress.enabled = false` in stackd.toml of a host that needs no routes".to_owned();
+    Finding::new(format!("proxy:{name}"), AlertKind::HostDown, name, summary, hint)
+        .details([problem.to_owned()])
+        .critical_if(true)
 }
 
 /// What every user may see of a problem of a node. `None` for other problems, and for failed steps, whose errors may name any stack.

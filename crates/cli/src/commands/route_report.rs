@@ -134,7 +134,8 @@ impl RouteReport {
                 "`port`, `protocol` and `backend_ca` must suit the container, which must listen on 0.0.0.0; a slow start needs a health check",
             ));
         }
-        if !view.routes.is_empty() && view.proxies.iter().all(|proxy| proxy.status.generation.is_none()) {
+        let serves = view.proxies.iter().any(|one| one.status.generation.is_some() && one.status.problem.is_none());
+        if !view.routes.is_empty() && !serves {
             return require_proxies(&view);
         }
         warn_about_proxies(&view);

@@ -30,7 +30,7 @@ const SILENCE_TIMEOUT: Duration = Duration::from_secs(5);
 const VOTE_TIMEOUT: Duration = Duration::from_secs(30);
 /// A disk stays nearly full until it is this far below the threshold.
 const DISK_HYSTERESIS_PERCENT: u8 = 2;
-const MAX_CHAIN_CHARACTERS: usize = 200;
+const MAX_TEXT_CHARACTERS: usize = 300;
 /// The number of notifications in one message.
 const MAX_BATCH: usize = 100;
 /// The pause after a message. Slack accepts one each second.
@@ -62,13 +62,17 @@ fn low_memory(state: &State, reported: &BTreeMap<NodeId, ResourceReport>) -> BTr
 }
 
 /// Pure. As [`low_memory`].
-fn blocking_chains(state: &State, reported: &BTreeMap<NodeId, ResourceReport>) -> BTreeMap<NodeId, String> {
-    let chain = |node: &NodeId| {
-        let known = state.alerts.observations.blocking_chains.get(node);
-        let chain = reported.get(node).map_or(known, |report| report.blocking_chain.as_ref())?;
-        Some((*node, chain.chars().take(MAX_CHAIN_CHARACTERS).collect()))
+fn texts(
+    state: &State,
+    reported: &BTreeMap<NodeId, ResourceReport>,
+    known: &BTreeMap<NodeId, String>,
+    field: fn(&ResourceReport) -> Option<&String>,
+) -> BTreeMap<NodeId, String> {
+    let text = |node: &NodeId| {
+        let text = reported.get(node).map_or(known.get(node), field)?;
+        Some((*node, text.chars().take(MAX_TEXT_CHARACTERS).collect()))
     };
-    state.nodes.keys().filter(|_| state.controllers_support(PROTOCOL_0_4)).filter_map(chain).collect()
+    state.nodes.keys().filter(|_| state.controllers_support(PROTOCOL_0_4)).filter_map(text).collect()
 }
 
 /// Pure. A node speaks only for its own tasks.
@@ -138,7 +142,8 @@ impl Evaluation {
             broken_paths: rules::broken_paths(state, control.inner.store.time(), paths, has_heartbeats),
             full_disks: full_disks(state, &reported),
             low_memory: low_memory(state, &reported),
-            blocking_chains: blocking_chains(state, &reported),
+            blocking_chains: texts(state, &reported, &known.blocking_chains, |one| one.blocking_chain.as_ref()),
+            proxy_problems: texts(state, &reported, &known.proxy_problems, |one| one.proxy_problem.as_ref()),
             oom_kills: oom_kills(state, &reported),
             silent_controllers: self.silent.lasting(
                 outside(&membership.heard),

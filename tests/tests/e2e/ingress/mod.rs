@@ -1,6 +1,7 @@
 //! The ingress on clusters: routes on every host, their certificates, and changes under load.
 
 mod acme;
+mod hosts;
 mod load;
 mod options;
 
