@@ -36,6 +36,7 @@ use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use stack_proxy::process::NOBODY;
 
 use crate::access_log::{AccessLog, LogFile};
 use crate::health::Health;
@@ -46,8 +47,6 @@ use crate::table::Table;
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// The id of the unprivileged user `nobody`.
-const NOBODY: u32 = 65534;
 const MAX_WORKERS: usize = 16;
 
 type Error = Box<dyn std::error::Error + Send + Sync>;

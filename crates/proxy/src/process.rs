@@ -16,6 +16,8 @@ use tokio::net::UnixStream;
 
 use crate::protocol::{MAX_LINE, ProtocolProbe, Request, RequestCounts, Response, Status, Update};
 
+/// The user and group of the proxy.
+pub const NOBODY: u32 = 65534;
 /// Loading thousands of certificates takes seconds.
 const TIMEOUT: Duration = Duration::from_secs(20);
 

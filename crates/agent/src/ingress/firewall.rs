@@ -6,8 +6,11 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 
+use nix::sys::prctl;
 use nix::sys::socket::{self, AddressFamily, SockFlag, SockProtocol, SockType, sockopt};
+use nix::unistd::{setfsgid, setfsuid};
 use rand::seq::IndexedRandom as _;
+use stack_proxy::process::NOBODY;
 use stack_proxy::protocol::Backends;
 
 /// It bounds the cost for a host with many routes.
@@ -33,11 +36,23 @@ pub(super) fn is_blocking(backends: &Backends) -> bool {
 fn open(to: IpAddr) -> io::Result<UdpSocket> {
     let family = if to.is_ipv4() { AddressFamily::Inet } else { AddressFamily::Inet6 };
     let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
-    let raw = UdpSocket::from(socket::socket(family, SockType::Raw, flags, SockProtocol::Tcp)?);
+    let raw = UdpSocket::from(as_proxy(|| socket::socket(family, SockType::Raw, flags, SockProtocol::Tcp))?);
     // While a bridge is missing, the packet must not take the default route.
     socket::setsockopt(&raw, sockopt::DontRoute, &true)?;
     raw.connect((to, 0))?;
     Ok(raw)
+}
+
+/// Rules for an owner match the file system ids that opened a socket. These belong to the thread, which keeps `CAP_NET_RAW`.
+fn as_proxy<T>(open: impl FnOnce() -> T) -> T {
+    let was_dumpable = prctl::get_dumpable();
+    let (group, user) = (setfsgid(NOBODY.into()), setfsuid(NOBODY.into()));
+    let opened = open();
+    setfsuid(user);
+    setfsgid(group);
+    // A change of the ids turns core dumps off.
+    let _ = was_dumpable.and_then(prctl::set_dumpable);
+    opened
 }
 
 fn send_syn(socket: &UdpSocket, to: SocketAddr) -> io::Result<usize> {

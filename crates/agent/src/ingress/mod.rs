@@ -38,6 +38,7 @@ const DRAIN_INTERVAL: Duration = Duration::from_millis(25);
 const CONFIRMATION_DELAY: Duration = Duration::from_secs(1);
 const BLOCKED: &str =
     "the output firewall of its host blocks connections to tasks, and needs the rule `oifname \"stack*\" accept`";
+const START_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_BACKOFF: Duration = Duration::from_secs(1);
 
 /// The ingress of this host. Cheap to clone.
@@ -106,6 +107,15 @@ impl Ingress {
             }
         }
         taken.map(|address| format!("another process listens on port {}", address.port()))
+    }
+
+    /// Waits until a new daemon has looked at its proxy. Before that, [`Self::problem`] finds nothing.
+    pub(crate) async fn until_known(&self) {
+        if self.is_enabled && !self.document.borrow().routes.is_empty() {
+            let mut status = self.status.subscribe();
+            let known = status.wait_for(|status| status.pid.is_some() || status.problem.is_some());
+            let _ = tokio::time::timeout(START_TIMEOUT, known).await;
+        }
     }
 
     /// Why this host does not serve the routes, although it should.

@@ -202,6 +202,7 @@ impl Usage {
         mut paths: watch::Receiver<Option<BTreeSet<BrokenPath>>>,
     ) {
         let firewalls = Firewalls::open().ok();
+        ingress.until_known().await;
         loop {
             let disk = disk::measure(self.state_directory.clone()).await;
             let blocking_chain = firewalls.as_ref().and_then(|firewalls| firewalls.blocking_chain().ok()?);

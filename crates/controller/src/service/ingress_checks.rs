@@ -286,6 +286,9 @@ fn of_proxy(status: &ProxyStatus) -> Vec<Finding> {
         Some(problem) if problem.starts_with(proxies::UNREACHABLE) => {
             Some(failure(problem.clone(), "start `stackd` there"))
         }
+        Some(problem) if status.pid.is_some() => {
+            Some(failure(format!("the proxy: {problem}"), "add and save that rule"))
+        }
         Some(problem) => Some(failure(format!("the proxy does not work: {problem}"), PROXY_REMEDY)),
         None => status
             .generation

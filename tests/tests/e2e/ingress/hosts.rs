@@ -30,11 +30,13 @@ fn an_output_firewall_that_blocks_the_proxy_is_named_with_its_remedy() {
     let cluster = cluster(2, 1, &[]);
     deploy_ok(&cluster, &site("one"));
     let nft = |rules: &str| on_host(&cluster, "node2", &["nft", rules]).unwrap();
-    let wall = "table inet wall { chain out { type filter hook output priority 0; oifname \"stack*\" drop; }; }";
+    let wall = "table inet wall { chain out { type filter hook output priority 0; meta skuid 0 accept; oifname \"stack*\" drop; }; }";
     nft(wall);
     wait_for_status(&cluster, &["critical: the proxy on node2 does not work", "the output firewall"]);
+    cluster.dev(&["restart", "node2", "--daemon"]);
     let output = deploy_ok(&cluster, &site("two"));
     assert!(output.contains("the proxy on node2: the output firewall"), "{output}");
+    assert!(cluster.stack_ok(&["status"]).contains("the proxy on node2"));
     on_host(&cluster, "node1", &["nft", wall]).unwrap();
     let (code, output) = deploy(&cluster, &site("two"));
     assert!(code == 4 && output.contains("the proxy on node1: the output firewall"), "{output}");
