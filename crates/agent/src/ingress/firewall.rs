@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::time::{Duration, Instant};
 
 use nix::sys::prctl;
 use nix::sys::socket::{self, AddressFamily, SockFlag, SockProtocol, SockType, sockopt};
@@ -15,32 +16,81 @@ use stack_proxy::protocol::Backends;
 
 /// It bounds the cost for a host with many routes.
 const MAX_PORTS: usize = 16;
-/// Outside of the ephemeral range, so that it is not that of a connection.
-const SOURCE_PORT: u16 = 9;
+/// Outside of the ephemeral range, so that they are not those of a connection.
+const PROXY_PORT: u16 = 9;
+const ROOT_PORT: u16 = 13;
+const RESPONSE_TIMEOUT: Duration = Duration::from_millis(250);
 const TCP: u16 = 6;
 const TCP_HEADER: u8 = 20;
 const SYN: u8 = 0x02;
 
-/// Whether a SYN to a backend is dropped or rejected here. This host's kernel resets the half-open connection, so no task sees it.
+/// Whether SYNs of the proxy to a backend are stopped here. This host's kernel resets the half-open connections, so no task sees
+/// them. Blocks for less than a second.
 pub(super) fn is_blocking(backends: &Backends) -> bool {
     let chosen = backends.ready.values().filter_map(|endpoints| endpoints.choose(&mut rand::rng()));
     let by_port: BTreeMap<_, _> =
         chosen.map(|one| ((one.address.is_ipv6(), one.address.port()), one.address)).collect();
-    by_port.into_values().take(MAX_PORTS).any(|backend| {
-        open(backend.ip()).is_ok_and(|socket| {
-            send_syn(&socket, backend).is_err_and(|error| error.raw_os_error() == Some(nix::libc::EPERM))
-        })
-    })
+    let is_denied = |backend| {
+        as_proxy(|| Probe::open(backend, PROXY_PORT))
+            .is_ok_and(|probe| probe.send().is_err_and(|error| error.raw_os_error() == Some(nix::libc::EPERM)))
+    };
+    let remote: Vec<_> = backends.ready.values().flatten().filter(|endpoint| !endpoint.preferred).collect();
+    by_port.into_values().take(MAX_PORTS).any(is_denied)
+        || remote.choose(&mut rand::rng()).is_some_and(|one| responds_only_to_root(one.address).unwrap_or(false))
 }
 
-fn open(to: IpAddr) -> io::Result<UdpSocket> {
-    let family = if to.is_ipv4() { AddressFamily::Inet } else { AddressFamily::Inet6 };
-    let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
-    let raw = UdpSocket::from(as_proxy(|| socket::socket(family, SockType::Raw, flags, SockProtocol::Tcp))?);
-    // While a bridge is missing, the packet must not take the default route.
-    socket::setsockopt(&raw, sockopt::DontRoute, &true)?;
-    raw.connect((to, 0))?;
-    Ok(raw)
+/// A VXLAN packet has the owner of the packet in it, and its verdict reaches no socket. Silence alone may have any cause.
+fn responds_only_to_root(backend: SocketAddr) -> io::Result<bool> {
+    let (proxy, root) = (as_proxy(|| Probe::open(backend, PROXY_PORT))?, Probe::open(backend, ROOT_PORT)?);
+    proxy.send()?;
+    if proxy.has_response()? {
+        return Ok(false);
+    }
+    // One lost packet is no firewall.
+    [&proxy, &proxy, &root].into_iter().try_for_each(Probe::send)?;
+    Ok(root.has_response()? && !proxy.has_response()?)
+}
+
+struct Probe {
+    /// A raw one, which has the same calls.
+    socket: UdpSocket,
+    backend: SocketAddr,
+    port: u16,
+}
+
+impl Probe {
+    fn open(backend: SocketAddr, port: u16) -> io::Result<Self> {
+        let family = if backend.is_ipv4() { AddressFamily::Inet } else { AddressFamily::Inet6 };
+        let socket = UdpSocket::from(socket::socket(family, SockType::Raw, SockFlag::SOCK_CLOEXEC, SockProtocol::Tcp)?);
+        // While a bridge is missing, the packet must not take the default route.
+        socket::setsockopt(&socket, sockopt::DontRoute, &true)?;
+        socket.connect((backend.ip(), 0))?;
+        Ok(Self { socket, backend, port })
+    }
+
+    fn send(&self) -> io::Result<()> {
+        let from = SocketAddr::new(self.socket.local_addr()?.ip(), self.port);
+        self.socket.send(&syn(from, self.backend, rand::random())).map(drop)
+    }
+
+    /// A SYN-ACK or a reset. The socket gets all segments of the backend, so any of them shows that the proxy reaches it.
+    fn has_response(&self) -> io::Result<bool> {
+        let (deadline, mut packet) = (Instant::now() + RESPONSE_TIMEOUT, [0; 64]);
+        while let Some(left) = deadline.checked_duration_since(Instant::now()).filter(|left| !left.is_zero()) {
+            self.socket.set_read_timeout(Some(left))?;
+            match self.socket.recv(&mut packet) {
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
+                received => received?,
+            };
+            // Only IPv4 includes its header.
+            let tcp = if self.backend.is_ipv4() { usize::from(packet[0] & 0x0F) * 4 } else { 0 };
+            let is_for = |port: u16| packet.get(tcp + 2..tcp + 4) == Some(&port.to_be_bytes());
+            if is_for(self.port) || !(is_for(PROXY_PORT) || is_for(ROOT_PORT) || is_for(self.backend.port())) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
 }
 
 /// Rules for an owner match the file system ids that opened a socket. These belong to the thread, which keeps `CAP_NET_RAW`.
@@ -55,19 +105,15 @@ fn as_proxy<T>(open: impl FnOnce() -> T) -> T {
     opened
 }
 
-fn send_syn(socket: &UdpSocket, to: SocketAddr) -> io::Result<usize> {
-    socket.send(&syn(socket.local_addr()?.ip(), to, rand::random()))
-}
-
 /// Pure. RFC 9293, section 3.1. The pseudo-headers of both families have the same sum of their other fields.
-fn syn(from: IpAddr, to: SocketAddr, sequence: u32) -> Vec<u8> {
+fn syn(from: SocketAddr, to: SocketAddr, sequence: u32) -> Vec<u8> {
     let octets = |address| match address {
         IpAddr::V4(address) => address.octets().to_vec(),
         IpAddr::V6(address) => address.octets().to_vec(),
     };
-    let (ports, window) = ([SOURCE_PORT, to.port()].map(u16::to_be_bytes).concat(), [4, 0]);
+    let (ports, window) = ([from.port(), to.port()].map(u16::to_be_bytes).concat(), [4, 0]);
     let head = [&ports[..], &sequence.to_be_bytes(), &[0; 4], &[(TCP_HEADER / 4) << 4, SYN], &window].concat();
-    let summed = [&octets(from)[..], &octets(to.ip()), &TCP.to_be_bytes(), &[0, TCP_HEADER], &head].concat();
+    let summed = [&octets(from.ip())[..], &octets(to.ip()), &TCP.to_be_bytes(), &[0, TCP_HEADER], &head].concat();
     let sum = summed.as_chunks().0.iter().fold(0_u16, |sum, word| {
         let (sum, carry) = sum.overflowing_add(u16::from_be_bytes(*word));
         sum + u16::from(carry)
@@ -84,15 +130,10 @@ mod tests {
         for address in ["127.0.0.1:0", "[::1]:0"] {
             let listener = std::net::TcpListener::bind(address).unwrap();
             let backend = listener.local_addr().unwrap();
-            let socket = open(backend.ip()).expect("root");
-            socket.set_nonblocking(false).unwrap();
-            socket.set_read_timeout(Some(std::time::Duration::from_secs(60))).unwrap();
-            send_syn(&socket, backend).unwrap();
-            // On loopback the socket also gets its own packet. Only that of IPv4 has the IP header.
-            let (mut packet, flags) = ([0; 128], if backend.is_ipv4() { 33 } else { 13 });
-            while packet[flags] != SYN | 0x10 {
-                socket.recv(&mut packet).expect("a SYN-ACK");
-            }
+            let probe = as_proxy(|| Probe::open(backend, PROXY_PORT)).expect("root");
+            assert!(!probe.has_response().unwrap());
+            probe.send().unwrap();
+            assert!((0..240).any(|_| probe.has_response().unwrap()));
         }
     }
 }

@@ -36,8 +36,8 @@ const BIND_INTERVAL: Duration = Duration::from_millis(100);
 const DRAIN_INTERVAL: Duration = Duration::from_millis(25);
 /// Our own rules reject a backend that has just ended, and a proxy that has crashed is started again.
 const CONFIRMATION_DELAY: Duration = Duration::from_secs(1);
-const BLOCKED: &str =
-    "the output firewall of its host blocks connections to tasks, and needs the rule `oifname \"stack*\" accept`";
+const BLOCKED: &str = "the output firewall of its host blocks connections to tasks, and needs `oifname \"stack*\" accept` and, for all \
+     users, `udp dport 4792-4795 accept`";
 const START_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_BACKOFF: Duration = Duration::from_secs(1);
 
@@ -120,28 +120,29 @@ impl Ingress {
 
     /// Why this host does not serve the routes, although it should.
     pub(crate) async fn problem(&self) -> Option<String> {
-        let find = || {
-            let (problem, runs) = {
-                let status = self.status.borrow();
-                (status.problem.clone(), status.pid.is_some())
-            };
-            let backends = Arc::clone(&self.backends.borrow());
-            problem.or_else(|| (runs && firewall::is_blocking(&backends)).then(|| BLOCKED.to_owned()))
-        };
-        find()?;
+        self.find_problem().await?;
         tokio::time::sleep(CONFIRMATION_DELAY).await;
-        find()
+        self.find_problem().await
+    }
+
+    async fn find_problem(&self) -> Option<String> {
+        let ProxyStatus { problem, pid, .. } = self.status.borrow().clone();
+        if pid.is_none() {
+            return problem;
+        }
+        let backends = Arc::clone(&self.backends.borrow());
+        let is_blocking = tokio::task::spawn_blocking(move || firewall::is_blocking(&backends));
+        is_blocking.await.ok()?.then(|| BLOCKED.to_owned())
     }
 
     pub async fn status(&self, ProxyRequest { preflight, probe, connect }: ProxyRequest) -> ProxyStatus {
         let mut status = self.status.borrow().clone();
         status.restored.clone_from(&self.document.borrow().restored);
         if let Some(prefix) = probe {
-            if status.problem.is_none() {
-                status.problem = self.problem().await;
-            }
             let backends = Arc::clone(&self.backends.borrow());
-            status.accepts = probe::local_backends(&backends, &prefix).await;
+            let problem = async { if status.problem.is_none() { self.problem().await } else { None } };
+            let (problem, accepts) = tokio::join!(problem, probe::local_backends(&backends, &prefix));
+            (status.problem, status.accepts) = (status.problem.or(problem), accepts);
             if !status.accepts.is_empty() {
                 let failures = self.process.protocol_mismatches(status.accepts.keys().cloned().collect()).await;
                 status.accepts.extend(failures.into_iter().flatten().map(|upstream| (upstream, false)));

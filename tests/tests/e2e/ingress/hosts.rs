@@ -44,7 +44,12 @@ fn an_output_firewall_that_blocks_the_proxy_is_named_with_its_remedy() {
     nft("flush chain inet wall out; add rule inet wall out oifname \"stack*\" reject with tcp reset");
     let doctor = cluster.stack(&["doctor"]);
     assert!(!doctor.status.success() && text(&doctor).contains("the output firewall"), "{}", text(&doctor));
-    nft("insert rule inet wall out oifname \"stack*\" accept");
+    nft(
+        "insert rule inet wall out oifname \"stack*\" accept; add rule inet wall out meta skuid 65534 udp dport 4792 drop",
+    );
+    let blocked_tunnel = || text(&cluster.stack(&["doctor"]));
+    cluster.wait("the tunnel to be named", || blocked_tunnel().contains("udp dport 4792").then_some(()).ok_or(()));
+    nft("insert rule inet wall out udp dport 4792-4795 accept");
     wait_for_status(&cluster, &["no problems"]);
     assert_eq!(curl(&cluster, "node2", &["http://shop.test/"]), "two");
     cluster.down();
