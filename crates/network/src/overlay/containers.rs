@@ -125,6 +125,9 @@ impl Containers {
             let went = had.get(network).into_iter().flatten().filter(|address| !has.contains(address));
             lost.look(network, has, went.copied());
         }
+        for network in desired.networks.values() {
+            lost.limit_to(&network.name, &network.all_subnets().collect::<Vec<_>>());
+        }
         lost.retain(|network| self.members.contains_key(network));
         // A new `Arc` causes every container's table to be rebuilt.
         if lost != *self.lost {

@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
 
+use ipnet::IpNet;
 use stack_netlink::nftables::{Action, AddressFamily, Condition, Map, Part, PartType, Rule, Value, ValueType};
 
 use stack_oci::Protocol;
@@ -26,6 +27,14 @@ impl ReleasedAddresses {
         lost.extend(went);
         let max = lost.len().saturating_sub(MAX_ADDRESSES);
         lost.drain(..max);
+    }
+
+    /// Drops the addresses that a network had before it was created again with other subnets. Another network may get them, and
+    /// the host's sets apply to all.
+    pub fn limit_to(&mut self, network: &str, subnets: &[IpNet]) {
+        if let Some(lost) = self.0.get_mut(network) {
+            lost.retain(|address| subnets.iter().any(|subnet| subnet.contains(address)));
+        }
     }
 
     /// Whether one of these addresses counts as released on the network.
@@ -104,6 +113,14 @@ mod tests {
         assert_eq!(lost(&all), ["10.0.0.2"]);
         all.retain(|network| network == "other");
         assert!(lost(&all).is_empty());
+    }
+
+    #[test]
+    fn addresses_of_a_former_subnet_are_not_rejected() {
+        let mut all = ReleasedAddresses::default();
+        all.look("net", &BTreeSet::new(), [address(131), address(3)]);
+        all.limit_to("net", &["10.0.0.0/26".parse().expect("a subnet")]);
+        assert_eq!(lost(&all), ["10.0.0.3"]);
     }
 
     #[test]
