@@ -68,21 +68,35 @@ impl ReleasedAddresses {
 
 /// Rules that reject packets to released addresses. Their chain must come after address translation.
 pub fn rules() -> Vec<Rule> {
-    let rejections = |family| {
-        let to_nobody = Condition::DestinationIn(family, LOST[family as usize]);
-        let tcp = |more: &[Condition], action| Rule {
-            conditions: [&[to_nobody.clone(), Condition::Protocol(Protocol::Tcp.number())], more].concat(),
-            action,
-        };
+    [connection_rules(), rejections()].concat()
+}
+
+/// The first part of [`rules`]: for established connections, and for attempts whose destination this network namespace has translated.
+pub fn connection_rules() -> Vec<Rule> {
+    let of_family = |family| {
         [
-            tcp(&[Condition::Established], Action::Reset),
+            tcp(family, &[Condition::Established], Action::Reset),
             // The conntrack entry of this attempt is deleted soon, and its next SYN goes to another backend.
-            tcp(&[Condition::DestinationTranslated], Action::Drop),
-            tcp(&[], Action::Reset),
-            Rule { conditions: vec![to_nobody], action: Action::Refuse },
+            tcp(family, &[Condition::DestinationTranslated], Action::Drop),
         ]
     };
-    AddressFamily::BOTH.into_iter().flat_map(rejections).collect()
+    AddressFamily::BOTH.into_iter().flat_map(of_family).collect()
+}
+
+/// The second part of [`rules`]: for all other packets.
+pub fn rejections() -> Vec<Rule> {
+    let of_family = |family| {
+        [tcp(family, &[], Action::Reset), Rule { conditions: vec![is_released(family)], action: Action::Refuse }]
+    };
+    AddressFamily::BOTH.into_iter().flat_map(of_family).collect()
+}
+
+const fn is_released(family: AddressFamily) -> Condition {
+    Condition::DestinationIn(family, LOST[family as usize])
+}
+
+fn tcp(family: AddressFamily, more: &[Condition], action: Action) -> Rule {
+    Rule { conditions: [&[is_released(family), Condition::Protocol(Protocol::Tcp.number())], more].concat(), action }
 }
 
 #[cfg(test)]

@@ -351,9 +351,12 @@ fn masquerade_rules(networks: &[(String, &OverlayNetwork)]) -> Vec<Rule> {
 }
 
 fn forward_rules() -> Vec<Rule> {
-    let mut rules = released::rules();
+    let mut rules = released::connection_rules();
+    // With br_netfilter, bridged packets pass here. A container's attempt on a VIP looks untranslated, and a reset would keep it
+    // from trying another backend. The container's own table rejects the others.
+    rules.push(rule([Condition::PassesBetween(WITHIN)], Action::Accept));
+    rules.extend(released::rejections());
     rules.extend([
-        rule([Condition::PassesBetween(WITHIN)], Action::Accept),
         rule([Condition::InputIn(INTERNAL)], Action::Drop),
         rule([Condition::OutputIn(INTERNAL)], Action::Drop),
         rule([Condition::Established], Action::Accept),

@@ -71,6 +71,21 @@ fn connection_attempt_to_an_unreachable_task_is_retransmitted_to_another() {
 }
 
 #[test]
+fn a_host_that_knows_of_a_released_address_before_its_container_does_not_refuse_the_attempt() {
+    let (mut cluster, [one, ..]) = three();
+    let (service, released) = (cluster.networks["app"].ipv4(SERVICE), cluster.networks["app"].ipv4(4));
+    cluster.place("app", 4, Some(2));
+    cluster.serve("app", SERVICE, &[4]);
+    cluster.tell();
+    // The state between the updates of the two tables.
+    let element = format!("add element inet stack-overlay lost4 {{ {released} }}");
+    cluster.host(1).machine.command("nft", &[&element]);
+    let attempt = one.run(|| TcpStream::connect_timeout(&SocketAddr::new(service, 80), Duration::from_secs(2)));
+    assert_eq!(attempt.unwrap_err().kind(), ErrorKind::TimedOut);
+    cluster.remove();
+}
+
+#[test]
 fn a_task_that_is_drained_keeps_its_connections_and_gets_no_new_ones() {
     let (mut cluster, [one, ..]) = three();
     let service = cluster.networks["app"].ipv4(SERVICE);
