@@ -1,4 +1,4 @@
-//! Overlay networks that outgrow their first subnet.
+//! Overlay networks that outgrow their first subnet, or get another.
 
 use std::net::Ipv4Addr;
 
@@ -6,6 +6,7 @@ use serde_json::Value;
 use stack_testenv::namespaced::text;
 
 use crate::cluster;
+use crate::networks::on_host;
 use crate::sidecars::exec;
 use crate::standalone::docker;
 
@@ -55,6 +56,41 @@ fn a_network_grows_while_its_containers_run() {
             &["run", "--rm", "--network", "shop_default", "busybox:test", "wget", "-q", "-O", "-", "early:8080"],
         );
         assert!(output.status.success(), "{}", text(&output));
+    }
+    cluster.down();
+}
+
+#[test]
+fn a_host_that_missed_the_change_of_a_subnet_serves_its_next_network() {
+    let cluster = crate::failover_cluster(2, 1, &[]);
+    let deploy = |name: &str, subnet: &str, port: u16| {
+        let web = "image: 'busybox:test', command: [httpd, -f, -p, '80', -h, /etc], stop_grace_period: 0s, deploy: {mode: global}";
+        let project = format!(
+            "name: {name}\nservices: {{web: {{{web}, ports: ['{port}:80']}}}}\n\
+             networks: {{default: {{ipam: {{config: [{{subnet: {subnet}}}]}}}}}}"
+        );
+        let file = cluster.file("app.yml", &project);
+        cluster.wait("the deploy", || {
+            let output = cluster.stack(&["deploy", &file, "--stable", "0s"]);
+            output.status.success().then_some(()).ok_or(text(&output))
+        });
+    };
+    deploy("shop", "10.90.0.0/24", 8080);
+    cluster.dev(&["kill", "node2"]);
+    cluster.wait("the loss of the host", || {
+        let nodes = cluster.stack_ok(&["node", "ls"]);
+        nodes.contains("down").then_some(()).ok_or(nodes)
+    });
+    cluster.stack_ok(&["rm", "shop"]);
+    deploy("shop", "10.91.0.0/24", 8080);
+    cluster.dev(&["restart", "node2"]);
+    cluster.wait_ready("shop/web", 2);
+    deploy("blog", "10.90.0.0/24", 8081);
+    for task in cluster.wait_ready("blog/web", 2) {
+        let url = format!("{}/hostname", exec(&cluster, &task, "hostname -i").unwrap());
+        for host in ["node1", "node2"] {
+            cluster.wait(&url, || on_host(&cluster, host, &["curl", "-fsS", "--noproxy", "*", "-m", "10", &url]));
+        }
     }
     cluster.down();
 }

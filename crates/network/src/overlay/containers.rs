@@ -112,7 +112,10 @@ impl Containers {
             .networks
             .values()
             .map(|network| {
-                (network.name.clone(), network.neighbours.iter().map(|neighbour| neighbour.address).collect())
+                let others = network.neighbours.iter().map(|neighbour| neighbour.address);
+                // In a network that was created again, this host's gateway may be the address of an earlier task.
+                let gateways = network.addresses.iter().map(ipnet::IpNet::addr);
+                (network.name.clone(), others.chain(gateways).collect())
             })
             .collect();
         for interface in self.all.values().flat_map(|container| container.endpoints.values()) {

@@ -243,3 +243,29 @@ fn a_container_that_starts_again_is_reached_at_once() {
     assert_eq!(server.ask(cluster.networks["app"].ipv4(1), 80).unwrap().0, "task1");
     cluster.remove();
 }
+
+#[test]
+fn addresses_of_a_network_that_was_created_again_work_for_their_next_owners() {
+    let mut cluster = Cluster::new(2);
+    cluster.network("app", 1, true).tasks = [(2, 2)].into();
+    cluster.tell();
+    // The hosts miss the removal between the two.
+    cluster.network("app", 2, true).tasks = [(1, 1), (9, 2)].into();
+    cluster.tell();
+    cluster.network("next", 1, true).tasks = [(2, 2)].into();
+    cluster.tell();
+    let _two = cluster.start(&["next"], 2);
+    for address in cluster.networks["next"].addresses(2) {
+        assert_eq!(cluster.host(1).machine.ask(address, 80).unwrap().0, "task2");
+    }
+
+    let (host, gateway) = (cluster.host(1), cluster.networks["app"].ipv4(9));
+    let mut value = cluster.value(1);
+    let network = value.networks.get_mut("app").unwrap();
+    network.neighbours.retain(|neighbour| neighbour.address != gateway);
+    network.addresses[0] = ipnet::IpNet::new(gateway, 24).unwrap();
+    host.machine.wait(|| host.overlay.set(value)).unwrap();
+    host.machine.serve("host", 80);
+    assert_eq!(host.machine.ask(gateway, 80).unwrap().0, "host");
+    cluster.remove();
+}
