@@ -448,6 +448,7 @@ fn foreign_chain_is_amended() {
         family: Family::Ip,
         table: "filter".to_owned(),
         name: "FORWARD".to_owned(),
+        sees_forwarded: true,
         drops_forwarded: true,
         drops_input: false,
     };

@@ -220,16 +220,28 @@ fn a_host_with_little_memory_is_reported_and_spared() {
 fn a_host_whose_firewall_forwards_nothing_is_reported_and_spared() {
     let cluster = cluster(2, 1, &[]);
     let daemon = cluster.host("node2").pid.unwrap().to_string();
-    let nft =
-        |rules| assert!(Command::new("nsenter").args(["-n", "-t", &daemon, "nft", rules]).status().unwrap().success());
+    let nft = |rules: &str| {
+        assert!(Command::new("nsenter").args(["-n", "-t", &daemon, "nft", rules]).status().unwrap().success())
+    };
     nft("table inet filter { chain forward { type filter hook forward priority 0; policy drop; \
          ct state vmap { established: accept, invalid: drop }; ip saddr 192.0.2.1 drop; counter; }; }");
-    assert!(text(&cluster.stack(&["doctor"])).contains("nft add rule inet filter forward iifname"));
+    assert!(text(&cluster.stack(&["doctor"])).contains("nft insert rule inet filter forward iifname"));
     wait_for_status(&cluster, "a firewall on node2 drops the traffic of containers");
     cluster.stack_ok(&["deploy", &file(&cluster, "deploy: {replicas: 2}"), "--stable", "0s"]);
     assert!(cluster.tasks("shop/web").iter().all(|task| task["node"] == "node1"));
     nft("add rule inet filter forward iifname \"stack*\" ct state new accept");
     wait_for_status(&cluster, "no problems");
+    for (policy, last) in [("accept", "counter reject with icmp type host-prohibited"), ("drop", "log drop")] {
+        nft(&format!(
+            "table ip filter {{ chain FORWARD {{ type filter hook forward priority 0; policy {policy}; \
+             ct state established accept; {last}; accept; }}; }}"
+        ));
+        let is_named = || text(&cluster.stack(&["doctor"])).contains("nft insert rule ip filter FORWARD iifname");
+        assert!(is_named(), "{last}");
+        nft("insert rule ip filter FORWARD iifname \"stack*\" accept");
+        assert!(!is_named(), "{last}");
+        nft("delete table ip filter");
+    }
     cluster.down();
 }
 

@@ -90,7 +90,8 @@ fn failure(daemon: SocketAddr, peer: Peer, path: &Path, fault: Fault) -> Finding
 pub(crate) fn check_firewall() -> Option<Finding> {
     let chain = Firewalls::open().ok()?.blocking_chain().ok()??;
     let text = format!("the nftables chain `{chain}` drops the traffic of containers, also that of published ports");
-    let hint =
-        format!("run `nft add rule {chain} iifname '\"stack*\"' accept`, the same with `oifname`, and save both rules");
+    let hint = format!(
+        "run `nft insert rule {chain} iifname '\"stack*\"' accept`, the same with `oifname`, and save both rules"
+    );
     Some(Finding::of("firewall", Verdict::Failure, text, hint))
 }

@@ -55,6 +55,7 @@ pub fn close(cluster: &Cluster) -> Result<(), WiringError> {
         family: Family::Ip,
         table: TABLE.to_owned(),
         name: CHAIN.to_owned(),
+        sees_forwarded: true,
         drops_forwarded: true,
         drops_input: false,
     };

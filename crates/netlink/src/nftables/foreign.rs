@@ -6,6 +6,8 @@ use crate::message::{at, attributes, find, text_of};
 
 /// `NFTA_IMMEDIATE_DATA`.
 const IMMEDIATE_DATA: u16 = 2;
+/// `NFTA_TARGET_NAME`.
+const TARGET_NAME: u16 = 1;
 
 impl ListedRule {
     /// False only if it surely lets no new connection pass: it has no such verdict, or it looks at nothing but conntrack.
@@ -23,6 +25,25 @@ impl ListedRule {
         }
         may_accept && (reads_packet || !reads_conntrack)
     }
+
+    /// Whether it drops or rejects without a condition.
+    #[must_use]
+    pub fn refuses_all(&self) -> bool {
+        let name = |expression| find(expression, EXPRESSION_NAME).map(text_of).unwrap_or_default();
+        let mut expressions = attributes(&self.expressions).map(|(_, expression)| (name(expression), expression));
+        let first = expressions.find(|(name, _)| !matches!(name.as_str(), "counter" | "log"));
+        first.is_some_and(|(name, expression)| match name.as_str() {
+            "immediate" => verdict(expression) == Some(DROP),
+            "reject" => true,
+            "target" => target(expression).is_some_and(|target| target == "REJECT"),
+            _ => false,
+        })
+    }
+}
+
+/// The name of an iptables extension.
+fn target(expression: &[u8]) -> Option<String> {
+    find(find(expression, EXPRESSION_DATA)?, TARGET_NAME).map(text_of)
 }
 
 fn verdict(immediate: &[u8]) -> Option<i32> {

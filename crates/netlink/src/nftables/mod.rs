@@ -121,6 +121,8 @@ pub struct ListedChain {
     pub family: Family,
     pub table: String,
     pub name: String,
+    /// The chain is on the forward hook.
+    pub sees_forwarded: bool,
     /// The chain is on the forward hook and has a drop policy.
     pub drops_forwarded: bool,
     /// The same for the input hook.
@@ -259,6 +261,7 @@ fn read_chain(body: &[u8]) -> Option<ListedChain> {
         family,
         table: text_of(find(rest, TABLE)?),
         name: text_of(find(rest, chain::NAME)?),
+        sees_forwarded: hook == Some(chain::FORWARD),
         drops_forwarded: drops && hook == Some(chain::FORWARD),
         drops_input: drops && hook == Some(chain::INPUT),
     })

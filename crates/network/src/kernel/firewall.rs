@@ -73,6 +73,7 @@ fn of_iptables(family: Family, name: &str) -> ListedChain {
         family,
         table: TABLE.to_owned(),
         name: name.to_owned(),
+        sees_forwarded: name == CHAIN,
         drops_forwarded: name == CHAIN,
         drops_input: name == INPUT,
     }
@@ -99,14 +100,14 @@ impl Firewalls {
     /// Fails if the kernel does not list its rules.
     pub fn blocking_chain(&self) -> Result<Option<String>, KernelError> {
         let chains = self.0.chains().map_err(refused(|| "list the nftables chains".to_owned()))?;
-        let drops =
-            |chain: &ListedChain| chain.drops_forwarded && chain.family != Family::Ip6 && !is_of_iptables(chain);
-        for ListedChain { family, table, name, .. } in chains.into_iter().filter(drops) {
-            let rules = self
-                .0
-                .rules(family, &table)
-                .map_err(refused(|| format!("list the nftables table `{family} {table}`")))?;
-            if !rules.iter().any(|rule| rule.chain == name && rule.may_accept_new()) {
+        for chain in chains.iter().filter(|chain| chain.sees_forwarded && chain.family != Family::Ip6) {
+            let ListedChain { family, table, name, .. } = chain;
+            let listed = self.0.rules(*family, table);
+            let rules = listed.map_err(refused(|| format!("list the nftables table `{family} {table}`")))?;
+            let mut own = rules.iter().filter(|rule| rule.chain == *name);
+            let decisive = own.find(|rule| rule.refuses_all() || rule.may_accept_new());
+            // Our own rules precede the policy of iptables, but not its last rule.
+            if decisive.map_or(chain.drops_forwarded && !is_of_iptables(chain), ListedRule::refuses_all) {
                 return Ok(Some(format!("{family} {table} {name}")));
             }
         }
