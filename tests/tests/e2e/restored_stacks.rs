@@ -5,7 +5,7 @@ use std::fs;
 use stack_testenv::namespaced::text;
 
 use crate::cluster;
-use crate::commands::on_ok;
+use crate::commands::{on, on_ok};
 use crate::inventory::rebuild;
 use crate::storage::{must, project, shell};
 
@@ -47,5 +47,37 @@ fn a_tag_and_a_secret_of_the_backup_replace_no_newer_ones() {
     build("new");
     assert_eq!(named(deploy("new").unwrap()), [false, false]);
     assert_eq!(shell(&cluster, "shop/db", "echo $CODE $FILE; cat /run/secrets/key"), "new new new");
+    cluster.down();
+}
+
+#[test]
+fn a_restore_names_a_release_that_may_have_been_aborted_since() {
+    let cluster = cluster(2, 1, &[]);
+    let (backup, passphrase) = (cluster.file("cluster.age", ""), cluster.file("passphrase", "correct horse"));
+    let file = |name: &str, version: u32| {
+        let web = format!(
+            "image: 'busybox:test', command: [sleep, '999{version}'], stop_grace_period: 0s, x-stack-canary: 1, \
+             deploy: {{replicas: 2, placement: {{constraints: [node.hostname == node2]}}}}"
+        );
+        cluster.file("app.yml", &format!("name: {name}\nservices: {{web: {{{web}}}}}"))
+    };
+    let canaries = || cluster.tasks("shop/web").iter().filter(|task| task["ready"] == true).count().saturating_sub(2);
+    must(&cluster, &["deploy", &file("blog", 1), "--stable", "0s"]);
+    must(&cluster, &["deploy", &file("shop", 1), "--stable", "0s"]);
+    must(&cluster, &["deploy", &file("shop", 2), "--detach"]);
+    cluster.wait("a canary", || (canaries() == 1).then_some(()).ok_or(()));
+    must(&cluster, &["cluster", "backup", &backup, "--passphrase-file", &passphrase]);
+    must(&cluster, &["rollout", "abort", "shop"]);
+
+    rebuild(&cluster, "node1");
+    let output = text(&on(&cluster, "node1", &["cluster", "restore", &backup, "--passphrase-file", &passphrase]));
+    assert!(output.contains("`stack rollout abort shop`") && !output.contains("blog"), "{output}");
+    cluster.wait("the abort", || {
+        let output = on(&cluster, "node1", &["rollout", "abort", "shop"]);
+        output.status.success().then_some(()).ok_or(text(&output))
+    });
+    for task in cluster.wait_ready("shop/web", 2) {
+        assert!(crate::sidecars::exec(&cluster, &task, "cat /proc/1/cmdline").unwrap().contains("9991"));
+    }
     cluster.down();
 }

@@ -1,5 +1,6 @@
 //! `stack cluster backup`, `restore`, `recover` and `leave`.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::Read as _;
 use std::net::SocketAddr;
@@ -10,7 +11,7 @@ use std::time::{Duration, Instant};
 use futures::{StreamExt as _, TryStreamExt as _};
 use stack_api::backups::RestoredImagesView;
 use stack_api::recovery::{ClusterBackup, ConfirmedView, LeaveRequest, RecoveryView, RestoreRequest};
-use stack_api::views::{LocalView, MemberView};
+use stack_api::views::{LocalView, MemberView, ServiceView};
 use stack_api::{Client, routes};
 use stack_backup::{BackupName, ByteStream, Key, KeyError, Lock};
 use stack_model::Timestamp;
@@ -22,6 +23,7 @@ use crate::commands::backup::{self, failed};
 use crate::commands::upload::{Archive, upload};
 use crate::commands::volume_data::{self, Destination};
 use crate::failure::{ExitCode, Failure, chain};
+use crate::lookup;
 use crate::output;
 use crate::prompt;
 use crate::request::{QUICK, Session};
@@ -171,6 +173,7 @@ pub async fn restore(session: &Session, opened: Opened, advertise: Option<Socket
     output::warning(
         "routes lack their later access rules until a deploy, and removed ports are open again. Only a host that returns and knows better closes them",
     );
+    warn_of_releases(&client).await;
     output::note(
         "later changes of that state are lost, but newer tasks and volumes stay: deploy the current files. Stacks that were \
          removed since are back; a service whose storage or subnet a newer one has taken over is stopped",
@@ -186,6 +189,19 @@ pub async fn restore(session: &Session, opened: Opened, advertise: Option<Socket
          rescheduled after 10 minutes, or immediately with `stack node rm --force`",
     );
     Ok(member)
+}
+
+/// An abort leaves no task that a host could report, so the cluster cannot know of one.
+async fn warn_of_releases(client: &Client) {
+    let services: Option<Vec<ServiceView>> = lookup::for_warnings(client.invoke(routes::SERVICES, &[], QUICK).await);
+    let is_open = |service: &&ServiceView| matches!(service.update.as_deref(), Some("rolling" | "paused"));
+    let stacks: BTreeSet<_> = services.iter().flatten().filter(is_open).map(|service| &service.key.stack).collect();
+    for stack in stacks {
+        output::warning(&format!(
+            "a release of {stack} was in progress at the backup, and continues with its canaries. If it was aborted later, repeat \
+             `stack rollout abort {stack}` once the hosts have reported"
+        ));
+    }
 }
 
 pub async fn recover(session: &Session, yes: bool) -> Result<(), Failure> {
