@@ -73,7 +73,6 @@ impl Probe {
         self.socket.send(&syn(from, self.backend, rand::random())).map(drop)
     }
 
-    /// A SYN-ACK or a reset. The socket gets all segments of the backend, so any of them shows that the proxy reaches it.
     fn has_response(&self) -> io::Result<bool> {
         let (deadline, mut packet) = (Instant::now() + RESPONSE_TIMEOUT, [0; 64]);
         while let Some(left) = deadline.checked_duration_since(Instant::now()).filter(|left| !left.is_zero()) {
@@ -82,15 +81,21 @@ impl Probe {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
                 received => received?,
             };
-            // Only IPv4 includes its header.
-            let tcp = if self.backend.is_ipv4() { usize::from(packet[0] & 0x0F) * 4 } else { 0 };
-            let is_for = |port: u16| packet.get(tcp + 2..tcp + 4) == Some(&port.to_be_bytes());
-            if is_for(self.port) || !(is_for(PROXY_PORT) || is_for(ROOT_PORT) || is_for(self.backend.port())) {
+            if is_response(&packet, self.backend, self.port) {
                 return Ok(true);
             }
         }
         Ok(false)
     }
+}
+
+/// Pure. A SYN-ACK or a reset for `own_port`. A raw socket gets all segments of the backend, and one of another connection also shows
+/// that the proxy reaches it. The response to the other probe does not, nor does a probe that loops back.
+fn is_response(packet: &[u8; 64], backend: SocketAddr, own_port: u16) -> bool {
+    // Only IPv4 includes its header.
+    let tcp = if backend.is_ipv4() { usize::from(packet[0] & 0x0F) * 4 } else { 0 };
+    let is_for = |port: u16| packet.get(tcp + 2..tcp + 4) == Some(&port.to_be_bytes());
+    is_for(own_port) || ![PROXY_PORT, ROOT_PORT, backend.port()].into_iter().any(is_for)
 }
 
 /// Rules for an owner match the file system ids that opened a socket. These belong to the thread, which keeps `CAP_NET_RAW`.
@@ -124,6 +129,18 @@ fn syn(from: SocketAddr, to: SocketAddr, sequence: u32) -> Vec<u8> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_response_to_the_other_probe_does_not_count() {
+        for (backend, header) in [("10.0.0.2:80", 20), ("[fd00::2]:80", 0)] {
+            let counts = |destination: u16| {
+                let mut packet = [0x45; 64];
+                packet[header + 2..header + 4].copy_from_slice(&destination.to_be_bytes());
+                is_response(&packet, backend.parse().unwrap(), PROXY_PORT)
+            };
+            assert_eq!([PROXY_PORT, 40_000, ROOT_PORT, 80].map(counts), [true, true, false, false]);
+        }
+    }
 
     #[test]
     fn the_kernel_takes_the_syn_for_a_connection_attempt() {
