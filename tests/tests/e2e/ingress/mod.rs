@@ -510,7 +510,9 @@ fn a_new_task_waits_for_the_socket_of_a_published_udp_port() {
         )
         .replace("exec httpd -f -p 8080 -h /www", "echo interface lo >/dhcp; exec busybox udhcpd -f /dhcp")
     };
-    deploy_ok(&cluster, &file(67));
+    // Only a port that is known to be served is awaited. The delay outlasts the agent's cached scan of the sockets.
+    let check = "healthcheck: {test: 'busybox netstat -lnu | grep :67 && sleep 1', interval: 1s, retries: 60}";
+    deploy_ok(&cluster, &format!("{}\n    {check}", file(67)));
     deploy_ok(&cluster, &file(67).replace("echo 1", "sleep 2; echo 2"));
     cluster.stack_ok(&["deploy", &cluster.file("shop.yml", &file(99)), "--detach"]);
     cluster.wait("the waiting task", || {
