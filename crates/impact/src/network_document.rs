@@ -3,11 +3,13 @@
 use std::collections::BTreeSet;
 
 use stack_model::node::{PROTOCOL_0_2, PROTOCOL_0_4};
+use stack_model::report::Port;
+use stack_model::spec::{PublishMode, PublishedPort};
 use stack_model::{
     DesiredState, EndpointState, NetworkDocument, NetworkEndpoint, NetworkGuest, NetworkHost, NetworkService, NodeId,
     Placeholders, Readiness, ServiceKey, Task, TaskId,
 };
-use stack_planner::networks::publishing::{endpoint_ports, published};
+use stack_planner::networks::publishing::{former_ports, published};
 use stack_planner::networks::{dns_names, encryption};
 use stack_planner::{StandaloneContainer, State};
 
@@ -15,6 +17,30 @@ use stack_planner::{StandaloneContainer, State};
 fn is_doubtful(state: &State, task: &Task) -> bool {
     state.nodes.get(&task.node).is_some_and(|node| node.description.shutting_down)
         || (state.is_pending(task.node) && state.controllers_support(PROTOCOL_0_4))
+}
+
+/// `former_ports` without the mesh ports that the task would refuse. `accepted` are those that another task can serve.
+fn endpoint_ports(state: &State, name: &str, task: &Task, accepted: &BTreeSet<Port>) -> Option<Vec<PublishedPort>> {
+    let former = former_ports(state, name, task);
+    // A host finds its own task ready before the leader does. An old version that is healed awaits no listener.
+    let is_starting = former.is_some() && !task.status.ready && task.status.listening_ports.is_none();
+    let is_closed = |port| is_starting || task.listens_for(port) == Some(false);
+    let refuses = |port: &PublishedPort| {
+        port.mode == PublishMode::Ingress
+            && port.host_port().is_some_and(|port| accepted.contains(&port) && is_closed(port))
+            // The ports of a range, as for passive FTP, open sooner than a report arrives, and must lead to the same task.
+            && task.spec.ports.iter().all(|other| other.target.abs_diff(port.target) != 1)
+    };
+    if !task.spec.ports.iter().any(refuses) {
+        return former;
+    }
+    Some(
+        former
+            .unwrap_or_else(|| published(state, name, &task.service))
+            .into_iter()
+            .filter(|port| !refuses(port))
+            .collect(),
+    )
 }
 
 /// `assured` are the services with a serving task that is not doubtful. Their doubtful ones get no new connections.

@@ -1,11 +1,9 @@
 //! Pure. Through which network a published port reaches a task.
 
 use std::cmp::Reverse;
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use stack_model::report::Port;
-use stack_model::spec::{PublishMode, PublishedPort};
+use stack_model::spec::PublishedPort;
 use stack_model::{ServiceKey, Task, TaskSpec};
 
 use crate::state::State;
@@ -19,7 +17,8 @@ pub fn published(state: &State, name: &str, key: &ServiceKey) -> Vec<PublishedPo
 
 /// The ports that reach a task of another version through a network, unless they are those of its service. A task gets only the
 /// ports that its own version declares, because another one may lead to a server that is not meant to be public.
-pub(crate) fn former_ports(state: &State, name: &str, task: &Task) -> Option<Vec<PublishedPort>> {
+#[must_use]
+pub fn former_ports(state: &State, name: &str, task: &Task) -> Option<Vec<PublishedPort>> {
     let service = state.services.get(&task.service).filter(|service| !Arc::ptr_eq(&service.task_spec, &task.spec))?;
     // A restore may have withheld some.
     let stable = service.rollout.stable().map(|stable| (&stable.task_spec, &stable.spec));
@@ -27,31 +26,6 @@ pub(crate) fn former_ports(state: &State, name: &str, task: &Task) -> Option<Vec
     let version = versions.find(|(declared, _)| declared.ports == task.spec.ports);
     let ports = version.map_or(&task.spec.ports, |(_, spec)| &spec.ports);
     Some(through(state, name, &task.spec, ports)).filter(|ports| *ports != published(state, name, &task.service))
-}
-
-/// `former_ports` without the mesh ports that the task would refuse. `accepted` are those that another task can serve.
-#[must_use]
-pub fn endpoint_ports(state: &State, name: &str, task: &Task, accepted: &BTreeSet<Port>) -> Option<Vec<PublishedPort>> {
-    let former = former_ports(state, name, task);
-    // A host finds its own task ready before the leader does. An old version that is healed awaits no listener.
-    let is_starting = former.is_some() && !task.status.ready && task.status.listening_ports.is_none();
-    let is_closed = |port| is_starting || task.listens_for(port) == Some(false);
-    let refuses = |port: &PublishedPort| {
-        port.mode == PublishMode::Ingress
-            && port.host_port().is_some_and(|port| accepted.contains(&port) && is_closed(port))
-            // The ports of a range, as for passive FTP, open sooner than a report arrives, and must lead to the same task.
-            && task.spec.ports.iter().all(|other| other.target.abs_diff(port.target) != 1)
-    };
-    if !task.spec.ports.iter().any(refuses) {
-        return former;
-    }
-    Some(
-        former
-            .unwrap_or_else(|| published(state, name, &task.service))
-            .into_iter()
-            .filter(|port| !refuses(port))
-            .collect(),
-    )
 }
 
 /// All ports of a version use the network that has its default route, so that replies take the same path as requests. This includes
