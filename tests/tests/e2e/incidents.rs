@@ -554,3 +554,22 @@ fn a_secret_update_names_every_stack_that_it_breaks() {
     assert_eq!((output.status.code(), named), (Some(4), [true; 2]), "{}", text(&output));
     cluster.down();
 }
+
+#[test]
+fn a_rollback_to_a_scaling_does_not_deploy_the_release_that_had_been_rolled_back() {
+    let cluster = cluster(1, 1, &[]);
+    let policy = "deploy: {update_config: {failure_action: rollback}}";
+    let scale = |count: &str| {
+        cluster.stack_ok(&["scale", &format!("shop/web={count}")]);
+        cluster.stack_ok(&["history", "shop"]).lines().nth(1).unwrap().split(' ').next().unwrap().to_owned()
+    };
+    cluster.stack_ok(&["deploy", &file(&cluster, ""), "--stable", "0s"]);
+    let good = scale("2");
+    let broken = file(&cluster, &format!("entrypoint: [missing], {policy}, scale: 2"));
+    assert_eq!(cluster.stack(&["deploy", &broken]).status.code(), Some(4));
+    let output = cluster.stack(&["rollback", "shop", "--to", &scale("3")]);
+    assert!(!output.status.success() && text(&output).contains("which was rolled back"), "{}", text(&output));
+    cluster.stack_ok(&["rollback", "shop", "--to", &good]);
+    cluster.wait_ready("shop/web", 2);
+    cluster.down();
+}

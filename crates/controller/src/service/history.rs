@@ -8,11 +8,12 @@ use stack_api::releases::{DiffQuery, DiffView, RollbackQuery, ServiceDiff};
 use stack_api::views::{ImageSource, PlanAction, ResolvedImage};
 use stack_impact::changes::{of_versions, resource_differences};
 use stack_impact::rollback::{restored, with_late_evidence};
-use stack_model::release::ReleaseKind;
+use stack_model::release::{ReleaseKind, ReleaseOutcome};
 use stack_model::spec::Image;
 use stack_model::{Contents, FileKind, ServiceKey, ServiceName, StackName, StackSpec};
 use stack_planner::Stack;
 use stack_planner::release::ReleaseOptions;
+use stack_planner::release::history::Version;
 use stack_planner::release::rollback::{Choice, Scope, choose};
 use stack_planner::volumes::reconciliation::check_replaceable;
 
@@ -125,6 +126,7 @@ fn former(stack: &Stack, name: &StackName, asked: &RollbackRequest) -> Result<(u
             failure
         }),
         (None, to) => {
+            to.map_or(Ok(()), |to| check_scaling(stack, to))?;
             let named =
                 |to| Some((to, Some(stack.versions.iter().find(|one| one.revision == to)?.spec.as_deref()?.clone())));
             let found = to.map_or_else(|| chosen(Scope::Stack), named);
@@ -136,6 +138,18 @@ fn former(stack: &Stack, name: &StackName, asked: &RollbackRequest) -> Result<(u
             })
         }
     }
+}
+
+/// After `failure_action: rollback`, a scaling records the failed version, although the previous one was running.
+fn check_scaling(stack: &Stack, to: u64) -> Result<(), Failure> {
+    let mut earlier = stack.versions.iter().rev().skip_while(|version| version.revision != to);
+    let scaled = earlier.find(|version| !version.scaled).filter(|version| version.revision != to);
+    let is_undone = |one: &&Version| one.release.as_ref().is_some_and(|one| one.outcome == ReleaseOutcome::RolledBack);
+    let Some(Version { revision, .. }) = scaled.filter(is_undone) else { return Ok(()) };
+    let message =
+        format!("revision {to} of `{}` only scales release {revision}, which was rolled back", stack.spec.name);
+    let hint = format!("name a release that has succeeded; `--to {revision}` deploys the failed one again");
+    Err(Failure::new(ErrorCode::Conflict, message).with_hint(hint))
 }
 
 /// The present specification, without a scaling to 0.
