@@ -142,7 +142,9 @@ pub(crate) fn newer_job<'a>(state: &'a State, key: &'a ServiceKey) -> Option<&'a
     };
     let is_related = |job: &&ServiceKey| {
         let shares = |spec: &TaskSpec| spec.volumes.keys().any(|name| service.task_spec.volumes.contains_key(name));
-        let is_dependency = service.spec.depends_on.contains_key(&job.service);
+        // The backup may precede the first `pre_start` step of the service.
+        let is_dependency = service.spec.depends_on.contains_key(&job.service)
+            || job.service.as_str().starts_with(&format!("{}-pre-start-", key.service));
         (runs_once(state, job) || (state.is_placeholder(job) && state.tasks_of(job).any(Task::is_adopted_run)))
             && newer_specs(state, job).any(|spec| is_dependency || shares(spec))
     };

@@ -11,7 +11,7 @@ use stack_planner::{Command, State, assignment};
 use stack_testkit::cluster::{Cluster, node};
 use stack_testkit::specs::{digest, key, service, stack};
 
-use crate::releases::{end_newest, migrate, outcomes, release, roll_back, with_migration};
+use crate::releases::{deployed, end_newest, migrate, outcomes, release, roll_back, with_migration};
 
 fn version(number: u32) -> StackSpec {
     with_migration(number, |web| web)
@@ -234,4 +234,25 @@ fn a_service_that_has_run_beside_a_newer_job_starts_again() {
     cluster.must(Command::Restart { services: [key("app/web")].into(), before: None });
     cluster.settle_over_time();
     assert_eq!(cluster.active("app/web").len(), 2);
+}
+
+#[test]
+fn the_first_pre_start_step_of_a_service_keeps_its_version_of_the_backup_from_starting() {
+    let mut cluster = deployed(2, stack("app", [("web", service("web:0").replicas(2))]));
+    let (backup, mut spec) = (cluster.state.clone(), version(1));
+    let (migrate, step) = (key("app/migrate").service, key("app/web-pre-start-1").service);
+    let job = spec.services.remove(&migrate).unwrap();
+    let web = spec.services.values_mut().next().unwrap();
+    web.depends_on = [(step.clone(), web.depends_on[&migrate])].into();
+    spec.services.insert(step, job);
+    cluster.deploy(spec);
+    end_newest(&mut cluster, "app/web-pre-start-1", Phase::Complete);
+    cluster.settle_over_time();
+    cluster.scale("app/web", 1);
+    cluster.settle_over_time();
+    let lost = restore(&mut cluster, &backup);
+    report(&mut cluster, &lost, &[1, 2]);
+    cluster.settle_over_time();
+    assert!(cluster.all_run_image("app/web", "web:1"));
+    assert!(cluster.unplaced("app/web").contains("web-pre-start-1 has run"));
 }
