@@ -58,6 +58,9 @@ pub struct AssignedTask {
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     #[schema(value_type = Vec<String>)]
     pub depends_on: BTreeSet<crate::name::ServiceName>,
+    /// The task is a canary that has not been promoted. A restore must not take it for the successor of the slot's old task.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub canary: bool,
     /// The user request that caused this, for logging.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub request: Option<RequestId>,

@@ -383,8 +383,10 @@ pub(crate) fn needs<'a>(
     }
     candidates.retain(|candidate| candidate.is_misplaced || !(is_held || service.rollout.is_halted()));
     take_turns(state, service, candidates, in_flux, last_ready, now, &mut needs);
+    // Tasks that are newer than a restored backup prove nothing about its version, which would heal their slots.
+    let is_overtaken = || stable.is_some() && state.tasks_of(key).any(|task| task.newer && task.is_active());
     // The stable version has the names and the ports of the tasks in former slots.
-    if settled && !keeps_former_slots && !stable::is_suspended(state, key, service) {
+    if settled && !keeps_former_slots && !is_overtaken() && !stable::is_suspended(state, key, service) {
         finish_rollout(service, failed, last_ready, now, &mut needs);
     }
     needs

@@ -47,6 +47,7 @@ fn assigned(spec: &TaskSpec) -> Arc<AssignedTask> {
         claim: None,
         awaited_ports: Default::default(),
         depends_on: Default::default(),
+        canary: false,
         request: None,
         service,
         slot: Slot::Replica(1),

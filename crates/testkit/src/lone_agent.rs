@@ -92,6 +92,7 @@ impl LoneAgent {
             claim: None,
             awaited_ports: Default::default(),
             depends_on: Default::default(),
+            canary: false,
             request: None,
             service: key(of),
             slot: Slot::Replica(1),

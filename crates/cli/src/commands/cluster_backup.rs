@@ -175,8 +175,8 @@ pub async fn restore(session: &Session, opened: Opened, advertise: Option<Socket
     );
     warn_of_releases(&client).await;
     output::note(
-        "later changes of that state are lost, but newer tasks and volumes stay: deploy the current files. Stacks that were \
-         removed since are back; a service whose storage or subnet a newer one has taken over is stopped",
+        "later changes of that state are lost, but newer volumes and tasks stay, except for canaries: deploy the current files. Stacks \
+         that were removed since are back; a service whose storage or subnet a newer one has taken over is stopped",
     );
     if opened.blobs.is_some() {
         let restored = restore_images(&client, Opened { backup: request.backup, ..opened }).await;
@@ -198,8 +198,8 @@ async fn warn_of_releases(client: &Client) {
     let stacks: BTreeSet<_> = services.iter().flatten().filter(is_open).map(|service| &service.key.stack).collect();
     for stack in stacks {
         output::warning(&format!(
-            "a release of {stack} was in progress at the backup, and continues with its canaries. If it was aborted later, repeat \
-             `stack rollout abort {stack}` once the hosts have reported"
+            "a release of {stack} was in progress at the backup, and continues. If it was aborted later, deploy the current files, \
+             or repeat `stack rollout abort {stack}` once the hosts have reported"
         ));
     }
 }

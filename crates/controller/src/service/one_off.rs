@@ -166,6 +166,7 @@ pub async fn run(context: &Context, stack: StackName, frames: IncomingFrames<Run
         resources: BTreeMap::new(),
         awaited_ports: Default::default(),
         depends_on: Default::default(),
+        canary: false,
         request: None,
     };
     let node_name = node.name.clone();

@@ -154,7 +154,12 @@ fn behind_standbys(state: &State) -> Vec<TaskId> {
 
 fn is_running(assigned: &AssignedTask, status: &TaskStatus) -> bool {
     let may_run = !assigned.held && assigned.claim.as_ref().is_none_or(|claim| claim.confirmed);
-    assigned.desired == DesiredState::Running && may_run && status.container.is_some() && !status.phase.is_terminal()
+    // The state lacks the release of a canary, which would then replace the proven task of its slot.
+    assigned.desired == DesiredState::Running
+        && may_run
+        && !assigned.canary
+        && status.container.is_some()
+        && !status.phase.is_terminal()
 }
 
 /// Whether a task has yet to start, and the anonymous volumes of its slot are on another node. A new task can have them.
@@ -237,7 +242,7 @@ fn adopt(state: &mut State, host: &HostState, id: TaskId, assigned: &AssignedTas
     }
     scheduled::open_run(state, assigned, status);
     state.insert_task(task.clone());
-    if is_same && !is_decided && shows_promotion(state, &task) {
+    if is_same && shows_promotion(state, &task) {
         state.services.get_mut(key)?.rollout.set_canaries(false);
     }
     let mut superseded = Vec::new();

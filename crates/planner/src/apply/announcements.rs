@@ -152,6 +152,12 @@ impl Changed {
                     if is_changed {
                         self.networks.extend(on(&old.task_spec).into_iter().chain(on(&new.task_spec)));
                     }
+                    if (old.rollout.has_canaries() || new.rollout.has_canaries())
+                        && state.controllers_support(PROTOCOL_0_4)
+                    {
+                        let differs = |task: &&Task| old.is_canary(task) != new.is_canary(task);
+                        self.nodes.extend(state.tasks_of(key).filter(differs).map(|task| task.node));
+                    }
                     // The stable version has names, too, and tasks of any version have ports.
                     let [was, is] = [old, new].map(|service| service.rollout.stable().map(|stable| &stable.task_spec));
                     if (is_changed || was != is) && state.controllers_support(PROTOCOL_0_4) {

@@ -240,6 +240,10 @@ pub(super) fn control_rollout(
                     key.service
                 ));
             }
+            if state.controllers_support(PROTOCOL_0_4) {
+                let promoted = select(&|_, service| has_canaries(service));
+                promoted.iter().try_for_each(|key| reconciliation::check_replaceable(state, key))?;
+            }
             let unready =
                 select(&|key, service| has_canaries(service) && !stable::awaits_promotion(state, key, service));
             if let Some(key) = unready.first() {

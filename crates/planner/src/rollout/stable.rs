@@ -43,7 +43,7 @@ impl Service {
     /// Whether a task is a canary that has not been promoted.
     #[must_use]
     pub fn is_canary(&self, task: &Task) -> bool {
-        self.rollout.has_canaries() && is_current(self, task)
+        self.rollout.has_canaries() && is_current(self, task) && !task.newer
     }
 }
 
@@ -64,6 +64,11 @@ pub(crate) fn track(before: &State, state: &mut State) {
         service.runs = runs::tracked(old, service, state.time);
         if let Some(old) = old.filter(|old| old.version != service.version && (!old.removing || has_served_on)) {
             begin_version(old, service);
+            // A restore adopts no canary, so that version was promoted. The stable one would start beside it.
+            let runs_it = |task: &Task| task.newer && task.is_active() && is_same_spec(&task.spec, &service.task_spec);
+            if before.controllers_support(PROTOCOL_0_4) && before.tasks_of(key).any(runs_it) {
+                service.rollout.set_canaries(false);
+            }
         }
         service.rollout.end_entry();
         // A restart, or a return to the stable version, needs no fallback unless a gate blocks it.
@@ -266,7 +271,9 @@ impl<'a, 'b> Lanes<'a, 'b> {
     /// Plans a slot of a frozen rollout. Returns false if the slot is left to the rollout.
     pub(crate) fn plan_frozen(&self, slot: Slot, tasks: &[&'a Task], needs: &mut Needs<'a>) -> bool {
         let (new, old) = self.split(tasks);
-        let has_canaries = self.service.rollout.has_canaries() && !self.is_gated;
+        // A task that is newer than a restored backup has replaced both lanes.
+        let is_overtaken = tasks.iter().any(|task| task.newer && task.is_active());
+        let has_canaries = self.service.rollout.has_canaries() && !self.is_gated && !is_overtaken;
         let works = |task: &&&Task| {
             task.is_active()
                 && task.status.ready

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use stack_model::node::PROTOCOL_0_4;
 use stack_model::{AssignedTask, Assignment, Contents, DesiredState, NodeId, Phase, registry_of};
 
 use crate::networks;
@@ -15,6 +16,8 @@ pub fn assignment(state: &State, node: NodeId) -> Assignment {
     let mut tasks = BTreeMap::new();
     let mut registry_credentials = BTreeMap::new();
     let mut contents = Contents::new();
+    let knows_canaries = state.controllers_support(PROTOCOL_0_4)
+        && state.nodes.get(&node).is_some_and(|node| node.description.protocol >= PROTOCOL_0_4);
     for task in state.tasks_on(node) {
         // A `newer` task's spec was supplied by its host, and a host must not be able to choose which credentials it
         // receives.
@@ -50,6 +53,7 @@ pub fn assignment(state: &State, node: NodeId) -> Assignment {
                 resources: task.resources.clone(),
                 awaited_ports: task.awaited_ports.clone(),
                 depends_on: Default::default(),
+                canary: knows_canaries && state.services.get(&task.service).is_some_and(|one| one.is_canary(task)),
                 request: task.request.clone(),
             },
         );

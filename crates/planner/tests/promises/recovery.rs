@@ -6,15 +6,16 @@ use stack_impact::held_ports::port_in_use;
 use stack_impact::ingress::document;
 use stack_impact::network_document;
 use stack_model::ingress::{IngressRoute, RestoredRoutes};
+use stack_model::release::RolloutAction;
 use stack_model::spec::NetworkAttachment;
-use stack_model::{DesiredState, EndpointState, HostState, NodeId, Phase, Report, StackSpec, Timestamp};
+use stack_model::{DesiredState, EndpointState, HostState, NodeId, Phase, Report, StackSpec, TaskId, Timestamp};
 use stack_planner::apply::recovery::recover_without_controllers;
 use stack_planner::ingress::IngressChange;
 use stack_planner::{Command, Entry, State, apply, assignment};
 use stack_testkit::cluster::{Cluster, node};
 use stack_testkit::specs::{service, stack};
 
-use crate::releases::deployed;
+use crate::releases::{control, deployed};
 
 #[test]
 fn documents_are_newer_than_those_of_the_previous_controllers() {
@@ -225,4 +226,87 @@ fn a_task_that_had_ended_at_the_backup_does_not_start_on_a_host_that_has_forgott
             assert_eq!(cluster.active("app/migrate").is_empty(), phase != Phase::Rejected, "{phase}");
         }
     }
+}
+
+fn with_canary(image: &str, replicas: u32) -> StackSpec {
+    stack("app", [("web", service(image).replicas(replicas).with(|spec| spec.canary = Some(1)))])
+}
+
+/// Returns the images of the running tasks.
+fn restore(cluster: &mut Cluster, backup: State, order: [u64; 2]) -> Vec<String> {
+    let lost = std::mem::replace(&mut cluster.state, backup);
+    recover_without_controllers(&mut cluster.state, cluster.now, None);
+    for node in order.map(node) {
+        cluster.must(first_report(&lost, node));
+    }
+    cluster.settle_over_time();
+    cluster.active("app/web").iter().map(|task| task.spec.container.image.reference.to_string()).collect()
+}
+
+fn running(cluster: &Cluster) -> BTreeSet<TaskId> {
+    cluster.active("app/web").iter().map(|task| task.id).collect()
+}
+
+#[test]
+fn a_canary_that_the_backup_lacks_replaces_no_task_unless_it_was_promoted() {
+    for (replicas, order, is_promoted) in
+        [(1, [1, 2], false), (1, [2, 1], false), (3, [2, 1], false), (1, [1, 2], true)]
+    {
+        let mut cluster = deployed(2, with_canary("web:1", replicas));
+        let (backup, mut expected) = (cluster.state.clone(), running(&cluster));
+        cluster.deploy(with_canary("web:2", replicas));
+        cluster.settle_over_time();
+        assert_eq!(running(&cluster).len(), expected.len() + 1);
+        if is_promoted {
+            control(&mut cluster, RolloutAction::Promote).unwrap();
+            cluster.settle_over_time();
+            expected = running(&cluster);
+        }
+        restore(&mut cluster, backup, order);
+        assert_eq!(running(&cluster), expected);
+        cluster.deploy(with_canary("web:2", replicas));
+        cluster.settle_over_time();
+        assert!(running(&cluster).is_superset(&expected));
+        assert_eq!(running(&cluster).len(), expected.len() + usize::from(!is_promoted));
+    }
+}
+
+#[test]
+fn the_canaries_of_a_backup_replace_no_task_of_a_later_release() {
+    for order in [[1, 2], [2, 1]] {
+        let mut cluster = deployed(2, with_canary("web:1", 2));
+        cluster.deploy(with_canary("web:2", 2));
+        cluster.settle_over_time();
+        let backup = cluster.state.clone();
+        cluster.deploy(with_canary("web:3", 2));
+        cluster.settle_over_time();
+        control(&mut cluster, RolloutAction::Promote).unwrap();
+        cluster.settle_over_time();
+        let expected = running(&cluster);
+        assert_eq!(restore(&mut cluster, backup, order), ["web:3"; 2]);
+        let rejected = control(&mut cluster, RolloutAction::Promote).unwrap_err().to_string();
+        assert!(rejected.contains("newer than the restored backup"), "{rejected}");
+        cluster.deploy(with_canary("web:3", 2));
+        cluster.settle_over_time();
+        assert_eq!(running(&cluster), expected);
+        assert!(!cluster.service("app/web").rollout.has_canaries());
+    }
+}
+
+#[test]
+fn a_late_host_shows_that_the_version_of_a_deploy_was_promoted() {
+    let mut cluster = deployed(2, with_canary("web:1", 3));
+    let backup = cluster.state.clone();
+    cluster.deploy(with_canary("web:2", 3));
+    cluster.settle_over_time();
+    control(&mut cluster, RolloutAction::Promote).unwrap();
+    cluster.settle_over_time();
+    let (expected, lost) = (running(&cluster), std::mem::replace(&mut cluster.state, backup));
+    recover_without_controllers(&mut cluster.state, cluster.now, None);
+    cluster.deploy(with_canary("web:2", 3));
+    for node in [1, 2].map(node) {
+        cluster.must(first_report(&lost, node));
+    }
+    cluster.settle_over_time();
+    assert_eq!(running(&cluster), expected);
 }
