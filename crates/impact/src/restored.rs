@@ -1,6 +1,7 @@
 //! Pure. The first deploy of a stack after a restore. Its file is current, but the tags, external files and job results that it
 //! relies on are those of the backup.
 
+use std::borrow::Cow;
 use std::collections::BTreeSet;
 
 use stack_model::ingress::IngressRoute;
@@ -11,7 +12,9 @@ use stack_model::{
 use stack_planner::State;
 use stack_planner::rollout::{desired_slots, is_current};
 use stack_planner::state::Service;
+use stack_planner::volumes::copies::deployed_users;
 use stack_planner::volumes::reconciliation::{awaited_hosts, is_same_spec};
+use stack_planner::volumes::{accesses, is_unwritten};
 
 /// Whether a stack may have changed after the backup in ways that no deploy has repeated yet.
 #[must_use]
@@ -45,6 +48,27 @@ fn precedes_restore(state: &State, time: Timestamp) -> bool {
 
 fn adopted<'a>(state: &'a State, stack: &'a StackName) -> impl Iterator<Item = &'a Task> {
     state.services_of(stack).flat_map(|(key, _)| state.tasks_of(key)).filter(|task| task.newer)
+}
+
+/// The writable relative mounts without a known write whose task ended after a restored state, and whose successor no host has
+/// reported. They may have been written to, and moved to a host that has not reported since.
+#[must_use]
+pub fn possibly_moved(state: &State) -> BTreeSet<(&ServiceKey, Cow<'_, str>)> {
+    let overdue = state.reconciliation.as_ref().filter(|found| found.until.is_none() && !found.pending.is_empty());
+    let Some(found) = overdue else { return BTreeSet::new() };
+    let has_ended_since = |task: &&Task| {
+        let is_successor = |other: &Task| other.revision > task.revision && other.revision < found.resumed;
+        task.status.phase == Phase::Lost
+            && task.revision <= found.backup
+            && !state.is_pending(task.node)
+            && !state.tasks_in(&task.service, task.slot).any(is_successor)
+    };
+    let unwritten = state.tasks.values().filter(has_ended_since).flat_map(|task| {
+        let writable = accesses(&task.spec, task.slot).filter(|access| access.writes);
+        let is_free = |name: &Cow<'_, str>| task.spec.with_sidecars().any(|spec| is_unwritten(state, spec, name));
+        writable.map(|access| access.name).filter(is_free).map(|name| (&task.service, name))
+    });
+    unwritten.filter(|(_, name)| !deployed_users(state, name).is_empty()).collect()
 }
 
 /// The states around such a deploy.

@@ -39,10 +39,12 @@ pub(crate) mod tracking;
 pub mod unverified;
 pub mod writers;
 
-pub use mounts::{Access, accesses, device, is_host_path, is_shipped, services, spec, tasks, users, versions};
+pub use mounts::{
+    Access, accesses, device, is_host_path, is_shipped, is_unwritten, services, spec, tasks, users, versions,
+};
 pub(crate) use mounts::{
-    excludes_overlap, has_anonymous, has_local_data, has_one_writer, is_alone, is_sole_writer, is_unwritten,
-    is_waiting, local_volumes, may_become_bound,
+    excludes_overlap, has_anonymous, has_local_data, has_one_writer, is_alone, is_sole_writer, is_waiting,
+    local_volumes, may_become_bound,
 };
 pub(crate) use record::SUPERSEDED;
 pub use record::{CopyState, KeptReason, Volume, VolumeCopy, VolumeKind};

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use stack_impact::backups;
+use stack_impact::{backups, restored};
 use stack_model::alert::{AlertKind, DATA_KEY};
 use stack_model::{NodeId, ServiceKey, StackName};
 use stack_planner::State;
@@ -20,7 +20,7 @@ pub(super) fn find(state: &State) -> Vec<Finding> {
     let mut findings: Vec<Finding> = copies::stranded(state).map(|found| stranded(state, &found)).collect();
     findings.extend(copies::unreachable(state).map(|found| unreachable(state, &found)));
     findings.extend(copies::former_standbys(state).map(|found| former_standby(state, found)));
-    findings.extend(copies::possibly_moved(state).iter().map(|(key, name)| possibly_moved(state, key, name)));
+    findings.extend(restored::possibly_moved(state).iter().map(|(key, name)| possibly_moved(state, key, name)));
     findings.extend(departures::detached(state).map(|found| detached(state, found)));
     findings.extend(losses::all(state).map(|loss| lost(state, loss)));
     findings.extend(gaps(state).into_iter().map(unprotected));

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use stack_model::{NodeId, Phase, Readiness, ServiceKey, ServiceName, Slot, Task};
 
-use super::mounts::{accesses, has, host_paths, is_host_path, is_shipped, is_unwritten, services, spec, versions};
+use super::mounts::{accesses, has, host_paths, is_host_path, is_shipped, services, spec, versions};
 use super::record::{CopyState, KeptReason, Usage, Volume, VolumeCopy, VolumeKind};
 use super::{anonymous, apart, is_alone, templates, tracking};
 use crate::schedule::matches_constraints;
@@ -120,27 +120,6 @@ pub(crate) fn may_have_written(state: &State, task: &Task) -> bool {
 pub fn unconfirmed_on(state: &State, node: NodeId) -> BTreeSet<String> {
     let names = state.tasks_on(node).flat_map(|task| writable_when_lost(state, task));
     names.filter(|name| is_unverified(state, name, node)).map(Cow::into_owned).collect()
-}
-
-/// The writable relative mounts without a known write whose task ended after a restored state, and whose successor no host has
-/// reported. They may have been written to, and moved to a host that has not reported since.
-#[must_use]
-pub fn possibly_moved(state: &State) -> BTreeSet<(&ServiceKey, Cow<'_, str>)> {
-    let overdue = state.reconciliation.as_ref().filter(|found| found.until.is_none() && !found.pending.is_empty());
-    let Some(found) = overdue else { return BTreeSet::new() };
-    let has_ended_since = |task: &&Task| {
-        let is_successor = |other: &Task| other.revision > task.revision && other.revision < found.resumed;
-        task.status.phase == Phase::Lost
-            && task.revision <= found.backup
-            && !state.is_pending(task.node)
-            && !state.tasks_in(&task.service, task.slot).any(is_successor)
-    };
-    let unwritten = state.tasks.values().filter(has_ended_since).flat_map(|task| {
-        let writable = accesses(&task.spec, task.slot).filter(|access| access.writes);
-        let is_free = |name: &Cow<'_, str>| task.spec.with_sidecars().any(|spec| is_unwritten(state, spec, name));
-        writable.map(|access| access.name).filter(is_free).map(|name| (&task.service, name))
-    });
-    unwritten.filter(|(_, name)| !deployed_users(state, name).is_empty()).collect()
 }
 
 /// Whether a node has no volume of a name that is recorded there, not even a new one.

@@ -36,7 +36,8 @@ pub fn is_shipped(spec: &TaskSpec, name: &str) -> bool {
 
 /// Whether no host has reported a write to the volume of a relative mount. Any host can populate such a volume from the shipped
 /// files, so it does not pin a task to a node.
-pub(crate) fn is_unwritten(state: &State, spec: &TaskSpec, name: &str) -> bool {
+#[must_use]
+pub fn is_unwritten(state: &State, spec: &TaskSpec, name: &str) -> bool {
     is_shipped(spec, name) && !state.volumes.contains_key(name)
 }
 

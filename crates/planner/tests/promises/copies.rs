@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use stack_impact::drain_progress;
 use stack_impact::handovers::blocked_handover;
 use stack_impact::removal;
+use stack_impact::restored::possibly_moved;
 use stack_model::inventory::{AnonymousMount, AnonymousVolume, Inventory, VolumeIdentity};
 use stack_model::spec::{FailureAction, UpdateOrder, VolumeSpec};
 use stack_model::{Availability, HostState, Phase, Readiness, Report, Slot, StackSpec};
@@ -461,9 +462,9 @@ fn after_a_recovery_a_relative_mount_that_may_have_moved_is_named() {
     cluster.pass(3_600_000);
     cluster.settle_over_time();
     assert_eq!(number_of(&cluster, "shop/db"), home);
-    assert_eq!(copies::possibly_moved(&cluster.state), [(&key("shop/db"), "shop_site".into())].into());
+    assert_eq!(possibly_moved(&cluster.state), [(&key("shop/db"), "shop_site".into())].into());
     (1..=3).filter(|other| *other != home).for_each(|other| reconcile(&mut cluster, other, Inventory::default()));
-    assert!(copies::possibly_moved(&cluster.state).is_empty());
+    assert!(possibly_moved(&cluster.state).is_empty());
 }
 
 #[test]
