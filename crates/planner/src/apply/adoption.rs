@@ -219,7 +219,10 @@ fn adopt(state: &mut State, host: &HostState, id: TaskId, assigned: &AssignedTas
     let rivals: Vec<&Task> =
         state.tasks_in(key, assigned.slot).filter(|task| task.is_active() && task.node != node).collect();
     let resumed = state.reconciliation.as_ref()?.resumed;
-    if rivals.iter().any(|rival| rival.revision > revision && (rival.revision < resumed || rival.status.ready)) {
+    let prevails = |rival: &&Task| {
+        rival.revision < resumed || (rival.status.ready && !(status.ready && is_older_version(state, rival, assigned)))
+    };
+    if rivals.iter().filter(|rival| rival.revision > revision).any(prevails) {
         return None;
     }
     let rivals: Vec<TaskId> = rivals.into_iter().map(|task| task.id).collect();
@@ -265,6 +268,16 @@ fn adopt(state: &mut State, host: &HostState, id: TaskId, assigned: &AssignedTas
     networks::settle_service(state, key);
     inventory::confirm(state, id, host.report.inventory.as_ref());
     Some(())
+}
+
+/// Whether a task that the restored cluster has started for want of a report has a version that the reported one has superseded.
+fn is_older_version(state: &State, started: &Task, reported: &AssignedTask) -> bool {
+    let stable = state.services.get(&started.service).and_then(|service| service.rollout.stable());
+    let mut known = [&started.spec].into_iter().chain(stable.map(|stable| &stable.task_spec));
+    state.controllers_support(PROTOCOL_0_4)
+        && state.reconciliation.as_ref().is_some_and(|found| !found.is_decided(&started.service))
+        && !known.any(|spec| reconciliation::is_same_spec(spec, &reported.spec))
+        && !volumes::has_anonymous(state, started)
 }
 
 /// Whether a task of the canaries' version cannot be one of them. The restored rollout would replace it with the old version.

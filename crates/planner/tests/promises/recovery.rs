@@ -8,7 +8,10 @@ use stack_impact::network_document;
 use stack_model::ingress::{IngressRoute, RestoredRoutes};
 use stack_model::release::RolloutAction;
 use stack_model::spec::NetworkAttachment;
-use stack_model::{DesiredState, EndpointState, HostState, NodeId, Phase, Report, StackSpec, TaskId, Timestamp};
+use stack_model::{
+    Availability, DesiredState, EndpointState, HostState, NodeId, Phase, Readiness, Report, StackSpec, TaskId,
+    Timestamp,
+};
 use stack_planner::apply::recovery::recover_without_controllers;
 use stack_planner::ingress::IngressChange;
 use stack_planner::{Command, Entry, State, apply, assignment};
@@ -309,4 +312,33 @@ fn a_late_host_shows_that_the_version_of_a_deploy_was_promoted() {
     }
     cluster.settle_over_time();
     assert_eq!(running(&cluster), expected);
+}
+
+#[test]
+fn the_newer_task_of_a_late_host_replaces_one_that_has_the_version_of_the_backup() {
+    let file = |image| stack("app", [("web", service(image).publish(80, Some(8080)))]);
+    for (image, is_deployed) in [("web:2", false), ("web:1", false), ("web:2", true)] {
+        let mut cluster = deployed(2, file("web:1"));
+        let (backup, first) = (cluster.state.clone(), cluster.active("app/web")[0].node);
+        let [restoring, late] = if first == node(1) { [1, 2] } else { [2, 1] };
+        cluster.deploy(file(image));
+        cluster.set_availability(restoring, Availability::Drain);
+        cluster.settle_over_time();
+        let (newer, lost) = (running(&cluster), std::mem::replace(&mut cluster.state, backup));
+        recover_without_controllers(&mut cluster.state, cluster.now, None);
+        cluster.join(3, 4000, 1 << 32);
+        cluster.must(first_report(&cluster.state, node(3)));
+        cluster.must(Command::RemoveNode { id: first, force: true });
+        if is_deployed {
+            cluster.deploy(file("web:3"));
+        }
+        cluster.set_readiness(late, Readiness::Down);
+        cluster.settle_over_time();
+        let started = running(&cluster);
+        assert!(cluster.ready("app/web") == 1 && started.is_disjoint(&newer));
+        cluster.set_readiness(late, Readiness::Ready);
+        cluster.must(first_report(&lost, node(late)));
+        cluster.settle_over_time();
+        assert_eq!(running(&cluster), if image == "web:2" && !is_deployed { newer } else { started });
+    }
 }
