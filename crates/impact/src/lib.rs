@@ -11,6 +11,7 @@ pub mod dns_names;
 pub mod drain_progress;
 pub mod early_redirects;
 pub mod events;
+pub mod forgotten_copies;
 pub mod handovers;
 pub mod held_ports;
 pub mod host_volumes;
@@ -24,6 +25,7 @@ pub mod removal;
 pub mod restored;
 pub mod rollback;
 pub mod substitutes;
+pub mod trust_patterns;
 pub mod watchers;
 
 pub use network_document::network_document;

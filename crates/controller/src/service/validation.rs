@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 
 use stack_api::ErrorCode;
+use stack_impact::trust_patterns::check_pattern;
 use stack_model::access::ObjectKind;
 use stack_model::validation::{Violation, validate, validate_network};
 use stack_model::{Content, FileKind, Milliseconds, StackSpec};
 use stack_planner::access::{AccessChange, MAX_GRANTS};
 use stack_planner::alerts::AlertChange;
-use stack_planner::images::trust;
 use stack_planner::ingress::IngressChange;
 use stack_planner::{Command, State};
 
@@ -48,7 +48,7 @@ pub(super) fn check(state: &State, command: &Command) -> Result<(), Failure> {
         }
         Command::SetTrust { rule: Some(rule), .. } => {
             VerifyingKey::read(&rule.key).map_err(|error| bad_request(format!("invalid key: {error}")))?;
-            rule.images.iter().try_for_each(|pattern| trust::check_pattern(pattern)).map_err(bad_request)
+            rule.images.iter().try_for_each(|pattern| check_pattern(pattern)).map_err(bad_request)
         }
         Command::ChangeIngress { change: IngressChange::Dns(Some(dns)) } if dns.delay > MAX_DNS_DELAY => {
             Err(bad_request(format!("the delay must be at most {MAX_DNS_DELAY}")))

@@ -143,7 +143,7 @@ fn copy_view(state: &stack_planner::State, copy: &VolumeCopy) -> CopyView {
 pub async fn forget(context: &Context, name: String) -> Result<Written, Failure> {
     let state = context.read().await?;
     let mut written = None;
-    for node in copies::to_forget(&state, &name) {
+    for node in stack_impact::forgotten_copies::to_forget(&state, &name) {
         written = Some(
             context.write(Command::ChangeVolume { name: name.clone(), change: VolumeChange::Remove { node } }).await?,
         );

@@ -1,7 +1,7 @@
 //! Pure. Rules for signed images: which images need a signature, and by which keys.
 
 use serde::{Deserialize, Serialize};
-use stack_model::{Reference, Timestamp, registry_name};
+use stack_model::{Timestamp, registry_name};
 
 use crate::images;
 use crate::state::State;
@@ -30,33 +30,9 @@ pub fn rules_for<'a>(state: &'a State, name: &str) -> Vec<(&'a str, &'a TrustRul
     rules.map(|(rule_name, rule)| (rule_name.as_str(), rule)).collect()
 }
 
-/// Rejects a pattern that can match no image. Also rejects one that matches only some tags, since the same image could
-/// then be run by digest.
-///
-/// # Errors
-/// Returns the reason and a suggested fix.
-pub fn check_pattern(pattern: &str) -> Result<(), String> {
-    let repository = repository(pattern);
-    // `*` can stand for a part of a name, of a port, or for several components.
-    let is_possible = |filler: &&str| repository.replace('*', filler).parse::<Reference>().is_ok();
-    if !["a", "1", "/a", "1/a"].iter().any(is_possible) {
-        return Err(format!("`{pattern}` cannot match any image: use a repository pattern such as `team/*`"));
-    }
-    if !matches!(&pattern[repository.len()..], "" | ":*" | "@*") {
-        return Err(format!(
-            "`{pattern}` has a tag or digest, but a rule covers whole repositories: use `{repository}`"
-        ));
-    }
-    if !pattern.contains(['/', '*']) && repository.contains('.') {
-        return Err(format!(
-            "`{pattern}` looks like a registry: use `{pattern}/*`, or `library/{pattern}` for an image"
-        ));
-    }
-    Ok(())
-}
-
 /// Strips the tag or digest.
-fn repository(name: &str) -> &str {
+#[must_use]
+pub fn repository(name: &str) -> &str {
     let name = name.split('@').next().unwrap_or(name);
     let is_port = |rest: &str| rest.contains('/') || !name.contains('/') && rest.ends_with('*') && name.contains('.');
     name.rsplit_once(':').filter(|(_, rest)| !is_port(rest)).map_or(name, |(repository, _)| repository)

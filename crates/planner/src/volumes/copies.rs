@@ -30,7 +30,8 @@ pub fn deployed_users<'a>(state: &'a State, name: &'a str) -> Vec<User<'a>> {
 }
 
 /// Whether a global service mounts a volume on a node. No record has its copies.
-pub(super) fn is_of_global(state: &State, name: &str, node: NodeId) -> bool {
+#[must_use]
+pub fn is_of_global(state: &State, name: &str, node: NodeId) -> bool {
     deployed_users(state, name).iter().any(|(_, user, _)| {
         user.spec.mode.slots().is_none()
             && state.nodes.get(&node).is_some_and(|node| matches_constraints(node, &user.spec))
@@ -264,26 +265,6 @@ fn is_precious(state: &State, name: &str, copy: &VolumeCopy) -> bool {
 #[must_use]
 pub fn irreplaceable(state: &State, name: &str) -> BTreeSet<NodeId> {
     of(state, name).iter().filter(|copy| is_precious(state, name, copy)).map(|copy| copy.node).collect()
-}
-
-/// The copies that `stack volume forget` means, if those are not all: the lost ones, as long as another host has current data. Of a host
-/// path, the files that a service has left are forgotten first.
-#[must_use]
-pub fn to_forget(state: &State, name: &str) -> BTreeSet<NodeId> {
-    let copies = of(state, name);
-    if is_host_path(name) {
-        let left = copies.iter().filter(|copy| copy.state == CopyState::Kept(KeptReason::Stranded));
-        return left.map(|copy| copy.node).collect();
-    }
-    let is_lost = |node: &NodeId| inventory::is_lost(state, name, *node);
-    let mut used = current_nodes(state, name);
-    used.extend(inventory::copies(state, name).map(|(node, _)| node).filter(|node| is_of_global(state, name, *node)));
-    if used.iter().all(is_lost) || super::device(state, name).is_some() {
-        return BTreeSet::new();
-    }
-    let lasting = copies.iter().filter(|copy| matches!(copy.state, CopyState::Current(_) | CopyState::Kept(_)));
-    let recorded = state.volumes.get(name).into_iter().flat_map(Volume::nodes);
-    lasting.map(|copy| copy.node).chain(recorded).filter(is_lost).collect()
 }
 
 /// A standby copy that its host has set aside, because its volume was lost or replaced. It may have data that no other copy has.

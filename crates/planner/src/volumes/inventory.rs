@@ -59,7 +59,7 @@ fn normalized(state: &State, identity: &VolumeIdentity) -> VolumeIdentity {
     VolumeIdentity { generation, id: identity.id.clone() }
 }
 
-pub(crate) fn copies<'a>(state: &'a State, name: &'a str) -> impl Iterator<Item = (NodeId, &'a ReportedCopy)> {
+pub fn copies<'a>(state: &'a State, name: &'a str) -> impl Iterator<Item = (NodeId, &'a ReportedCopy)> {
     state.inventories.iter().filter_map(move |(node, copies)| Some((*node, copies.get(name)?)))
 }
 

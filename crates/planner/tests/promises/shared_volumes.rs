@@ -3,6 +3,7 @@
 use proptest::prelude::*;
 use proptest::sample::select;
 use stack_impact::copy_conflicts;
+use stack_impact::forgotten_copies::to_forget;
 use stack_impact::handovers::blocked_handover;
 use stack_model::lifecycle::Dependency;
 use stack_model::spec::VolumeSpec;
@@ -176,7 +177,7 @@ fn only_the_lost_one_of_two_copies_is_forgotten() {
     cluster.set_readiness(2, Readiness::Down);
     for _repeated in [false, true] {
         cluster.settle_over_time();
-        assert_eq!(copies::to_forget(&cluster.state, "shop_x"), [node(2)].into());
+        assert_eq!(to_forget(&cluster.state, "shop_x"), [node(2)].into());
         cluster
             .must(Command::ChangeVolume { name: "shop_x".to_owned(), change: VolumeChange::Remove { node: node(2) } });
     }
@@ -225,7 +226,7 @@ fn the_copies_of_a_global_service_outlive_that_of_a_single_replica() {
         report(&mut cluster, number, holding(number, "shop_x", generation));
     }
     cluster.set_readiness(2, Readiness::Down);
-    assert_eq!(copies::to_forget(&cluster.state, "shop_x"), [node(2)].into());
+    assert_eq!(to_forget(&cluster.state, "shop_x"), [node(2)].into());
     cluster.must(Command::RemoveNode { id: node(2), force: true });
     cluster.settle_over_time();
     assert!(cluster.active("shop/a")[0].claim.as_ref().unwrap().stale.is_empty());
