@@ -440,8 +440,10 @@ pub(crate) fn stand<'a>(
     };
     let active: Vec<&'a Task> = tasks.iter().copied().filter(|task| task.is_active()).collect();
     let good = |task: &&&'a Task| is_current(service, task) && fits(task) && !is_down(task.node);
-    // If there are several up-to-date tasks, keep the oldest.
-    if let Some(keep) = active.iter().find(good).copied() {
+    // If there are several up-to-date tasks, keep the oldest. After a restore they may differ: prefer a newer one that works.
+    let is_restored = active.iter().any(|task| task.newer);
+    let rank = |task: &&&Task| is_restored.then_some((!task.status.ready, !task.newer));
+    if let Some(keep) = active.iter().filter(good).min_by_key(rank).copied() {
         if keep.status.lacks_image && keep.status.phase < Phase::Starting {
             needs.lack_images.push(keep);
         }
@@ -449,7 +451,9 @@ pub(crate) fn stand<'a>(
             return stand_while_held(state, tasks, keep, needs);
         }
         let mut is_settled = keep.status.ready;
-        for other in active.iter().filter(|other| other.id != keep.id) {
+        // An awaited host may no longer run it.
+        for other in active.iter().filter(|other| other.id != keep.id && !(other.newer && state.is_pending(keep.node)))
+        {
             let redundant = is_current(service, other) && fits(other);
             let only_delays_drain = !other.status.ready && is_on_drained_node(state, other);
             if keep.status.ready && fits(other) && transfers::bridges_abort(state, service, other) {
@@ -633,7 +637,8 @@ fn check_rollout(
     };
     let failed: Vec<&Task> = state
         .tasks_of(key)
-        .filter(|task| task.spec_version == service.version && (task.created_at >= started_at || stays_broken(task)))
+        .filter(|task| task.spec_version == service.version && !task.newer)
+        .filter(|task| task.created_at >= started_at || stays_broken(task))
         .filter_map(|task| {
             partners::with_sidecars(state, task).find(|task| {
                 let proved = task.ready_since.is_some_and(|since| now.since(since) >= policy.monitor)

@@ -10,7 +10,8 @@ use stack_model::inventory::VolumeClaim;
 use stack_model::node::PROTOCOL_0_4;
 use stack_model::spec::{ServiceMode, ServiceSpec, StackSpec};
 use stack_model::{
-    AssignedTask, DesiredState, HostState, NetworkService, NodeId, Phase, ServiceKey, Slot, Task, TaskId, TaskStatus,
+    AssignedTask, DesiredState, HostState, NetworkService, NodeId, Phase, ServiceKey, Slot, Task, TaskId, TaskSpec,
+    TaskStatus,
 };
 
 use super::tasks::{lose, take_report};
@@ -58,6 +59,9 @@ pub(super) fn reconcile(state: &mut State, host: HostState) -> bool {
     take_report(state, &host.report);
     volumes::unverified::record(state, node, &known_copies);
     if state.controllers_support(PROTOCOL_0_4) {
+        for (key, successor) in renamed_with_alias(state) {
+            stop_service(state, &key, &format!("{successor} has taken over its name or alias"));
+        }
         super::restored_ports::settle(state, &host, is_ahead);
     }
     let is_decided = |task: &&Task| state.reconciliation.as_ref().is_some_and(|found| found.is_decided(&task.service));
@@ -81,9 +85,6 @@ fn stop_predecessors(state: &mut State, node: NodeId, were_active: &[TaskId]) {
     for (key, successor) in pairs {
         stop_service(state, &key, &format!("{successor} has taken over its storage"));
     }
-    for (key, successor) in renamed_with_alias(state) {
-        stop_service(state, &key, &format!("{successor} has taken over its name or alias"));
-    }
 }
 
 /// The services of the backup that would share a DNS name with their renamed successors, each with that successor.
@@ -95,7 +96,7 @@ fn renamed_with_alias(state: &State) -> Vec<(ServiceKey, ServiceKey)> {
             is_undecided(*key)
                 && !(state.is_placeholder(key) || old.stopped || old.is_sidecar() || old.spec.mode.is_job())
                 && renames::shares_name(old, new)
-                && state.tasks_of(successor).any(Task::is_active)
+                && state.tasks_of(successor).any(|task| task.is_active() && task.status.ready)
         });
         pairs.extend(renamed.map(|(key, _)| (key.clone(), successor.clone())));
     }
@@ -104,9 +105,13 @@ fn renamed_with_alias(state: &State) -> Vec<(ServiceKey, ServiceKey)> {
 
 /// Stops a service of the backup that cannot run as it did. A newer task of it, if one is adopted later, starts it again.
 fn stop_service(state: &mut State, key: &ServiceKey, cause: &str) {
-    if state.tasks_of(key).any(Task::is_active) {
+    let resumed = state.reconciliation.as_ref().map_or(u64::MAX, |found| found.resumed);
+    let active = || state.tasks_of(key).filter(|task| task.is_active());
+    if active().any(|task| task.revision < resumed) {
         return;
     }
+    // They have started before the host of the successor has reported.
+    active().map(|task| task.id).collect::<Vec<_>>().into_iter().for_each(|task| lose(state, task));
     state.services.get_mut(key).into_iter().for_each(|service| service.stopped = true);
     let last = state.tasks_of(key).max_by_key(|task| task.revision).map(|task| task.id);
     if let Some(task) = last.and_then(|id| state.tasks.get_mut(&id)) {
@@ -220,22 +225,32 @@ fn adopt(state: &mut State, host: &HostState, id: TaskId, assigned: &AssignedTas
         state.tasks_in(key, assigned.slot).filter(|task| task.is_active() && task.node != node).collect();
     let resumed = state.reconciliation.as_ref()?.resumed;
     let prevails = |rival: &&Task| {
-        rival.revision < resumed || (rival.status.ready && !(status.ready && is_older_version(state, rival, assigned)))
+        if rival.revision < resumed {
+            return !(status.ready && is_expendable(state, &rival.spec, &rival.status));
+        }
+        rival.status.ready && !(status.ready && is_older_version(state, rival, assigned))
     };
     if rivals.iter().filter(|rival| rival.revision > revision).any(prevails) {
         return None;
     }
-    let rivals: Vec<TaskId> = rivals.into_iter().map(|task| task.id).collect();
+    // The old task of a `start-first` update serves until the new one is ready, which may be never.
+    let is_replaced = |rival: &&Task| !(rival.status.ready && is_expendable(state, &assigned.spec, status));
+    let rivals: Vec<TaskId> = rivals.into_iter().filter(is_replaced).map(|task| task.id).collect();
     let is_decided = state.reconciliation.as_ref()?.is_decided(key);
-    if !state.services.contains_key(key) && !is_decided {
+    // The tasks of a former name may still serve for the new one, or a later release may have returned to that name.
+    let keeps_names = !is_decided && state.stacks.get(&key.stack).is_some_and(|stack| !stack.removing);
+    let keeps_names = keeps_names && status.ready && state.controllers_support(PROTOCOL_0_4);
+    let differs = |service: &Service| !reconciliation::is_same_spec(&assigned.spec, &service.task_spec);
+    if state.services.get(key).is_none_or(|one| one.removing && keeps_names && differs(one)) && !is_decided {
         add_service(state, host, assigned)?;
     }
-    let service = state.services.get_mut(key).filter(|service| !service.removing)?;
+    let service = state.services.get_mut(key).filter(|service| !service.removing || keeps_names)?;
     service.stopped &= is_decided;
     let service = state.services.get(key)?;
     let is_same = reconciliation::is_same_spec(&assigned.spec, &service.task_spec);
     let spec_version = if is_same || !is_decided { service.version } else { 0 };
-    let newer = !is_decided && (!is_same || !desired_slots(state, key, service).contains(&assigned.slot));
+    let has_slot = service.removing || desired_slots(state, key, service).contains(&assigned.slot);
+    let newer = !(is_decided || (is_same && has_slot));
     let task = adopted(state, host, (id, assigned), (spec_version, newer));
     if inventory::is_misplaced(state, &task) {
         return None;
@@ -268,6 +283,12 @@ fn adopt(state: &mut State, host: &HostState, id: TaskId, assigned: &AssignedTas
     networks::settle_service(state, key);
     inventory::confirm(state, id, host.report.inventory.as_ref());
     Some(())
+}
+
+/// Whether a task neither works nor has data.
+fn is_expendable(state: &State, spec: &TaskSpec, status: &TaskStatus) -> bool {
+    let has_data = spec.with_sidecars().any(|spec| volumes::has_local_data(state, spec));
+    !status.ready && !has_data && status.anonymous_volumes.is_empty() && state.controllers_support(PROTOCOL_0_4)
 }
 
 /// Whether a task that the restored cluster has started for want of a report has a version that the reported one has superseded.
@@ -380,6 +401,11 @@ fn add_service(state: &mut State, host: &HostState, assigned: &AssignedTask) -> 
         return None;
     }
     state.services.insert(key.clone(), Service::new(spec, Arc::clone(task), revision));
+    // Those of a former name would end for lack of slots.
+    for id in state.tasks_of(key).filter(|task| task.is_active()).map(|task| task.id).collect::<Vec<_>>() {
+        state.newer.insert(id);
+        state.tasks.get_mut(&id)?.newer = true;
+    }
     Some(())
 }
 

@@ -350,7 +350,7 @@ fn start_task(state: &mut State, start: NewTask, instead_of: Option<TaskId>, loa
         .filter(|task| Some(task.id) != instead_of)
         .filter(|task| schedule::occupies_slot(state, task))
         // A canary and the slot's old task do not exclude each other.
-        .filter(|task| !current.rollout.has_canaries() || current.is_canary(task) == stable.is_none())
+        .filter(|task| !current.rollout.has_canaries() || rollout::is_current(current, task) == stable.is_none())
         .collect();
     let is_leaving = |task: &&Task| schedule::is_on_drained_node(state, task) || current.moves.contains_key(&task.id);
     let is_surge = start.surge && in_slot.iter().any(is_leaving);

@@ -271,8 +271,10 @@ impl<'a, 'b> Lanes<'a, 'b> {
     /// Plans a slot of a frozen rollout. Returns false if the slot is left to the rollout.
     pub(crate) fn plan_frozen(&self, slot: Slot, tasks: &[&'a Task], needs: &mut Needs<'a>) -> bool {
         let (new, old) = self.split(tasks);
-        // A task that is newer than a restored backup has replaced both lanes.
-        let is_overtaken = tasks.iter().any(|task| task.newer && task.is_active());
+        // A task that is newer than a restored backup has replaced both lanes, unless the old one still serves for it.
+        let old_serves = old.iter().any(|task| task.is_active() && task.status.ready);
+        let is_overtaken =
+            tasks.iter().any(|task| task.newer && task.is_active() && (task.status.ready || !old_serves));
         let has_canaries = self.service.rollout.has_canaries() && !self.is_gated && !is_overtaken;
         let works = |task: &&&Task| {
             task.is_active()

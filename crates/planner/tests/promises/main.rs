@@ -48,6 +48,7 @@ mod relative;
 mod releases;
 mod renames;
 mod restored_jobs;
+mod restored_tasks;
 mod rollbacks;
 mod route_changes;
 mod route_kinds;

@@ -342,3 +342,22 @@ fn the_newer_task_of_a_late_host_replaces_one_that_has_the_version_of_the_backup
         assert_eq!(running(&cluster), if image == "web:2" && !is_deployed { newer } else { started });
     }
 }
+
+#[test]
+fn a_renamed_service_is_stopped_although_its_task_on_a_lost_host_was_replaced_meanwhile() {
+    let attachment = NetworkAttachment { aliases: vec!["web".to_owned()], ..NetworkAttachment::default() };
+    let site = service("web:2").replicas(3).with(|spec| spec.networks = [("default".to_owned(), attachment)].into());
+    let mut cluster = deployed(3, stack("app", [("web", service("web:1").replicas(3))]));
+    let backup = cluster.state.clone();
+    cluster.deploy(stack("app", [("site", site)]));
+    cluster.settle_over_time();
+    let lost = std::mem::replace(&mut cluster.state, backup);
+    recover_without_controllers(&mut cluster.state, cluster.now, None);
+    cluster.must(Command::RemoveNode { id: node(1), force: true });
+    for host in [2, 3] {
+        cluster.must(first_report(&lost, node(host)));
+        cluster.decide();
+    }
+    cluster.settle_over_time();
+    assert_eq!(["app/web", "app/site"].map(|key| cluster.active(key).len()), [0, 2]);
+}
