@@ -72,6 +72,7 @@ fn a_restore_names_a_release_that_may_have_been_aborted_since() {
     rebuild(&cluster, "node1");
     let output = text(&on(&cluster, "node1", &["cluster", "restore", &backup, "--passphrase-file", &passphrase]));
     assert!(output.contains("`stack rollout abort shop`") && !output.contains("blog"), "{output}");
+    assert!(output.contains("deploy the files of the running version first"), "{output}");
     cluster.wait("the abort", || {
         let output = on(&cluster, "node1", &["rollout", "abort", "shop"]);
         output.status.success().then_some(()).ok_or(text(&output))
