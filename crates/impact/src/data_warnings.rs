@@ -1,5 +1,6 @@
 //! Pure. Warnings about data that a new version of a stack leaves behind, or that its tasks will not share.
 
+mod anonymous;
 mod canaries;
 mod detached;
 mod first_writes;

@@ -15,7 +15,7 @@
 //! | [`templates`] | which names hosts give to volumes with placeholders |
 //! | `protection` | which volumes have standby copies and backups |
 
-pub(crate) mod anonymous;
+pub mod anonymous;
 pub mod apart;
 pub mod carrying;
 pub mod claims;

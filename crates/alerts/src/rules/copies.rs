@@ -2,12 +2,13 @@
 
 use std::collections::BTreeSet;
 
+use stack_impact::former_standbys::{FormerStandby, former_standbys};
 use stack_impact::{backups, restored};
 use stack_model::alert::{AlertKind, DATA_KEY};
 use stack_model::{NodeId, ServiceKey, StackName};
 use stack_planner::State;
 use stack_planner::names::node_name;
-use stack_planner::volumes::copies::{self, FormerStandby, Stranded};
+use stack_planner::volumes::copies::{self, Stranded};
 use stack_planner::volumes::departures::{self, Detached};
 use stack_planner::volumes::losses::{self, Loss};
 use stack_planner::volumes::{self, Volume, groups, inventory, is_host_path, location, unverified};
@@ -19,7 +20,7 @@ use super::hosts::lost_key;
 pub(super) fn find(state: &State) -> Vec<Finding> {
     let mut findings: Vec<Finding> = copies::stranded(state).map(|found| stranded(state, &found)).collect();
     findings.extend(copies::unreachable(state).map(|found| unreachable(state, &found)));
-    findings.extend(copies::former_standbys(state).map(|found| former_standby(state, found)));
+    findings.extend(former_standbys(state).map(|found| former_standby(state, found)));
     findings.extend(restored::possibly_moved(state).iter().map(|(key, name)| possibly_moved(state, key, name)));
     findings.extend(departures::detached(state).map(|found| detached(state, found)));
     findings.extend(losses::all(state).map(|loss| lost(state, loss)));

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use stack_impact::restored;
+use stack_impact::stalled::is_stalled;
 use stack_model::alert::{AlertKind, Consequence, Severity};
 use stack_model::ingress::IngressRoute;
 use stack_model::release::ReleaseOutcome;
@@ -10,7 +11,6 @@ use stack_model::{ServiceKey, ServiceName, StackName, Timestamp};
 use stack_planner::ingress::protection::has_login;
 use stack_planner::release::Release;
 use stack_planner::release::rollback::{self, Scope};
-use stack_planner::rollout::verdict;
 use stack_planner::{Stack, State, service_status};
 
 use super::{DAY, Finding, HOUR, service_key};
@@ -55,7 +55,7 @@ pub(super) fn add(state: &State, now: Timestamp, findings: &mut BTreeMap<String,
         let service = state.services.get(&failed);
         let is_reverted = release.outcome == ReleaseOutcome::RolledBack
             || service.is_some_and(|service| service.rollout.is_rolled_back());
-        let is_stuck = release.unproven.iter().any(|service| verdict::is_stalled(state, &of_stack(service)));
+        let is_stuck = release.unproven.iter().any(|service| is_stalled(state, &of_stack(service)));
         let (summary, hint) = if is_reverted {
             if now.since(ended_at) >= DAY && !is_stuck {
                 continue;

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use stack_impact::backends::{Login, backend, login};
+use stack_impact::stalled::is_stalled;
 use stack_model::alert::{AlertKind, OOM_WINDOW, Severity};
 use stack_model::job::RunOutcome;
 use stack_model::release::ReleaseOutcome;
@@ -13,7 +14,7 @@ use stack_model::{
 };
 use stack_planner::names::{because, located};
 use stack_planner::rollout::drain::serves;
-use stack_planner::rollout::{published_ports, stable, verdict};
+use stack_planner::rollout::{published_ports, stable};
 use stack_planner::volumes::reconciliation::check_replaceable;
 use stack_planner::{Service, ServiceStatus, State, desired_slots, is_current, renames, service_status, volumes};
 
@@ -463,7 +464,7 @@ impl Subject<'_> {
     fn forgotten_update(&self) -> Option<Finding> {
         let (key, rollout) = (self.key, &self.service.rollout);
         let (_, latest) = self.state.stacks.get(&key.stack)?.latest_release()?;
-        (!latest.services.contains(&key.service) && verdict::is_stalled(self.state, key)).then_some(())?;
+        (!latest.services.contains(&key.service) && is_stalled(self.state, key)).then_some(())?;
         let verb = if stable::awaits_promotion(self.state, key, self.service) { "promote" } else { "resume" };
         let hint = format!("`stack rollback {key}` undoes it, and `stack rollout {verb} {}` continues it", key.stack);
         let summary = if rollout.is_unfinished() {

@@ -76,7 +76,7 @@ fn place<'state>(
         node = Some(found);
     }
     let node = node.or_else(|| tasks.first().and_then(|task| state.nodes.get(&task.node)));
-    let node = node.or_else(|| state.nodes.get(&location::attracting(state, key, service)?));
+    let node = node.or_else(|| state.nodes.get(&stack_impact::one_offs::attracting(state, key, service)?));
     let any = || {
         let fits = |node: &&Node| is_up(node.id) && node.availability == Availability::Active;
         let nodes = state.nodes.values().filter(|node| matches_constraints(node, &service.spec));

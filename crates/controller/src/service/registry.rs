@@ -77,7 +77,7 @@ pub async fn respond(context: &Context, request: RegistryRequest) -> Result<Regi
             let manifests = manifests.filter(|manifest| manifest.summary.subject.as_ref() == Some(&subject)).collect();
             RegistryAnswer::Manifests { manifests }
         }
-        RegistryQuestion::Content { digest, passed } => match images::locate(&state, &digest) {
+        RegistryQuestion::Content { digest, passed } => match stack_impact::blobs::locate(&state, &digest) {
             None => RegistryAnswer::Missing,
             Some((image, ..)) if images::is_shipped(&state, image) => RegistryAnswer::Missing,
             Some((image, bytes, holders)) => {

@@ -332,7 +332,7 @@ pub async fn unused(context: &Context) -> Result<Vec<UnusedVolumeView>, Failure>
     }
     // What `stack status` reports is removed only by name.
     let mut reported: BTreeSet<&str> = copies::stranded(&state).map(|found| found.name).collect();
-    reported.extend(copies::former_standbys(&state).map(|found| found.name));
+    reported.extend(stack_impact::former_standbys::former_standbys(&state).map(|found| found.name));
     reported.extend(stack_planner::volumes::unverified::orphans(&state).map(|(_, name)| name));
     reported.extend(stack_planner::volumes::departures::detached(&state).map(|found| found.name));
     let mut unused = Vec::new();

@@ -325,7 +325,7 @@ fn anonymous(state: &State, old: &StackSpec, spec: &StackSpec) -> Vec<String> {
             others.any(|mount| !matches!(mount.source, MountSource::Volume { name: None, .. }))
         };
         let mut paths = BTreeSet::new();
-        for (volume, path) in copies::anonymous_of(state, &key) {
+        for (volume, path) in super::anonymous::used_by(state, &key) {
             if spec.services.get(name).is_some_and(|service| !covers(service, path)) || !paths.insert(path) {
                 continue;
             }
@@ -334,7 +334,7 @@ fn anonymous(state: &State, old: &StackSpec, spec: &StackSpec) -> Vec<String> {
                 Some(new) => Data { state, names: BTreeSet::new() }.carry_over(spec, volume, new),
                 None => carry_over_anonymous(volume),
             };
-            let of_replicas = copies::anonymous_of(state, &key).filter(|(_, other)| *other == path);
+            let of_replicas = super::anonymous::used_by(state, &key).filter(|(_, other)| *other == path);
             let volume = of_replicas.map(|(volume, _)| volume).collect::<Vec<_>>().join(", ");
             warnings.push(format!(
                 "`{name}` no longer mounts its anonymous volume at {path}. The data stays in volume {volume}. {remedy}"
@@ -370,8 +370,8 @@ pub fn dropped_anonymous_mounts(state: &State, spec: &StackSpec) -> Vec<String> 
     let mut warnings = Vec::new();
     for (key, old) in state.services_of(&spec.name) {
         let Some(new) = spec.services.get(&key.service) else { continue };
-        let dropped =
-            copies::anonymous_of(state, key).filter(|(_, path)| has_mount(&old.spec, path) && !has_mount(new, path));
+        let dropped = super::anonymous::used_by(state, key)
+            .filter(|(_, path)| has_mount(&old.spec, path) && !has_mount(new, path));
         warnings.extend(dropped.map(|(volume, path)| {
             format!("{key} no longer mounts {path}, unless its image has a `VOLUME` there. The data stays in volume {volume}")
         }));

@@ -81,7 +81,7 @@ pub(super) fn unnamed(state: &State, old: &StackSpec, spec: &StackSpec) -> Vec<S
     for (name, former) in &old.services {
         let (Some(service), before) = (spec.services.get(name), &former.container.mounts) else { continue };
         let key = ServiceKey { stack: spec.name.clone(), service: name.clone() };
-        let anonymous = copies::anonymous_of(state, &key).map(|(volume, path)| (path, format!("volume {volume}")));
+        let anonymous = super::anonymous::used_by(state, &key).map(|(volume, path)| (path, format!("volume {volume}")));
         let paths = before.iter().filter(|mount| !mount.read_only).filter_map(|mount| {
             let MountSource::Bind { path, .. } = &mount.source else { return None };
             let node = node_name(state, *copies::irreplaceable(state, path).first()?);

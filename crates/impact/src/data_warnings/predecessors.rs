@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 
 use stack_model::{Origin, ServiceKey, ServiceSpec, StackSpec};
-use stack_planner::volumes::copies::{self, FormerStandby};
+use stack_planner::volumes::copies;
 use stack_planner::{Stack, State};
 
 use super::mounted::{Data, Mounted, carry_over_anonymous, mounted};
+use crate::former_standbys::{FormerStandby, former_standbys};
 
 /// Volumes that the stack had before its removal, if it now begins with empty ones instead.
 pub(super) fn of_removed_stack(
@@ -72,7 +73,7 @@ pub(super) fn of_standby_copies(state: &State, spec: &StackSpec, sees: &dyn Fn(&
             )
         })
     };
-    copies::former_standbys(state).filter_map(warning).collect()
+    former_standbys(state).filter_map(warning).collect()
 }
 
 /// The deployed stacks that may be this project under its former name, each with whether it came from the same directory.
@@ -138,11 +139,11 @@ pub(super) fn anonymous_of_other_stacks(
     let (mut left, former) = (BTreeMap::<_, Vec<&str>>::new(), former_stacks(state, spec, origin));
     for service in spec.services.keys() {
         let key = |stack: &StackSpec| ServiceKey { stack: stack.name.clone(), service: service.clone() };
-        let removed = copies::anonymous_left_by(state, &key(spec)).map(|found| (found, "before the stack was removed"));
+        let removed = super::anonymous::left_by(state, &key(spec)).map(|found| (found, "before the stack was removed"));
         let renamed = former
             .iter()
             .filter(|(_, has_origin)| *has_origin)
-            .flat_map(|(stack, _)| copies::anonymous_of(state, &key(&stack.spec)));
+            .flat_map(|(stack, _)| super::anonymous::used_by(state, &key(&stack.spec)));
         let all = removed.chain(renamed.map(|found| (found, "in another stack, if the project was renamed")));
         for ((volume, path), occasion) in all.filter(|((volume, _), _)| sees(volume)) {
             left.entry((service, path, occasion)).or_default().push(volume);

@@ -117,7 +117,8 @@ pub(crate) fn note_rolled_back_digest(old: &Service, service: &mut Service) {
 }
 
 /// Whether an automatic rollback has left a service in another version than its stack has. A restart replaces the record of that.
-pub(crate) fn has_lost_its_update(state: &State, key: &ServiceKey, service: &Service) -> bool {
+#[must_use]
+pub fn has_lost_its_update(state: &State, key: &ServiceKey, service: &Service) -> bool {
     let is_exempt = service.rollout.is_skipped() || service.is_sidecar() || service.runs.is_some();
     let released = || state.stacks.get(&key.stack)?.spec.services.get(&key.service).filter(|_| !is_exempt);
     service.rollout.is_rolled_back() || released().is_some_and(|released| released.container != service.spec.container)

@@ -92,7 +92,7 @@ pub(crate) fn of_slot<'a>(state: &'a State, key: &ServiceKey, spec: &TaskSpec, s
 }
 
 /// The mount and the node of a volume, if it is an anonymous one that its slot continues with.
-pub(crate) fn attachment<'a>(state: &'a State, name: &str) -> Option<(&'a AnonymousMount, NodeId)> {
+pub fn attachment<'a>(state: &'a State, name: &str) -> Option<(&'a AnonymousMount, NodeId)> {
     let mount = state.volumes.get(name)?.anonymous()?;
     let found = newest(state, &mount.service, mount.slot).into_iter().find(|volume| volume.name == name)?;
     Some((mount, found.node))
@@ -200,4 +200,9 @@ fn detach(state: &mut State, names: Vec<String>) {
             *revision = None;
         }
     }
+}
+
+/// The names of the recorded anonymous volumes of a service.
+pub fn of_service<'a>(state: &'a State, key: &ServiceKey) -> impl Iterator<Item = &'a String> + use<'a> {
+    state.anonymous_index.of_service(key)
 }

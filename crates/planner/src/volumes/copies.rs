@@ -76,7 +76,9 @@ fn set_aside_reason(name: &str) -> Option<&str> {
     (["replaced", "superseded", "standby"].contains(&reason) && time.parse::<u64>().is_ok()).then_some(reason)
 }
 
-pub(super) fn is_former_standby(name: &str, copy: &inventory::ReportedCopy) -> bool {
+/// Whether a host has set a standby copy with data aside.
+#[must_use]
+pub fn is_former_standby(name: &str, copy: &inventory::ReportedCopy) -> bool {
     set_aside_reason(name) == Some("standby") && !copy.empty && !copy.outdated
 }
 
@@ -267,25 +269,6 @@ pub fn irreplaceable(state: &State, name: &str) -> BTreeSet<NodeId> {
     of(state, name).iter().filter(|copy| is_precious(state, name, copy)).map(|copy| copy.node).collect()
 }
 
-/// A standby copy that its host has set aside, because its volume was lost or replaced. It may have data that no other copy has.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct FormerStandby<'a> {
-    pub name: &'a str,
-    /// The volume that it was a copy of.
-    pub original: &'a str,
-    pub node: NodeId,
-}
-
-/// See [`FormerStandby`].
-pub fn former_standbys(state: &State) -> impl Iterator<Item = FormerStandby<'_>> {
-    let reported = state.inventories.iter().flat_map(|(node, copies)| copies.iter().map(move |copy| (*node, copy)));
-    reported.filter_map(move |(node, (name, copy))| {
-        let is_former = is_former_standby(name, copy);
-        let (original, _) = name.rsplit_once('.').filter(|_| is_former && deployed_users(state, name).is_empty())?;
-        Some(FormerStandby { name, original, node })
-    })
-}
-
 /// How well a volume suits services with these names: whether one of that name has used it, and how recently any has.
 pub fn affinity<'a>(state: &State, name: &str, mut names: impl Iterator<Item = &'a ServiceName>) -> (bool, u64) {
     let Some(volume) = state.volumes.get(name) else { return (false, 0) };
@@ -298,24 +281,6 @@ pub fn successor<'a>(state: &'a State, name: &'a str) -> Option<&'a str> {
     let Some(mount) = state.volumes.get(name).and_then(Volume::anonymous) else { return Some(name) };
     let mut others = state.anonymous_index.of_service(&mount.service);
     others.find(|other| anonymous::attachment(state, other).is_some_and(|(own, _)| own == mount)).map(String::as_str)
-}
-
-/// The anonymous volumes with data that a service uses, each with its path.
-pub fn anonymous_of<'a>(state: &'a State, key: &ServiceKey) -> impl Iterator<Item = (&'a str, &'a str)> + use<'a> {
-    state.anonymous_index.of_service(key).filter_map(|name| {
-        let (mount, node) = anonymous::attachment(state, name)?;
-        let is_used = !deployed_users(state, name).is_empty() && !inventory::is_empty(state, name, node);
-        is_used.then_some((name.as_str(), mount.path.as_str()))
-    })
-}
-
-/// The anonymous volumes with data that a service has left when its stack was removed, each with its path.
-pub fn anonymous_left_by<'a>(state: &'a State, key: &ServiceKey) -> impl Iterator<Item = (&'a str, &'a str)> + use<'a> {
-    state.anonymous_index.of_service(key).filter_map(|name| {
-        let path = &state.volumes.get(name)?.anonymous()?.path;
-        let is_left = anonymous::attachment(state, name).is_none() && !irreplaceable(state, name).is_empty();
-        is_left.then_some((name.as_str(), path.as_str()))
-    })
 }
 
 /// Data that a deployed service has continued without.

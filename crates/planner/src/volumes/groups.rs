@@ -114,7 +114,7 @@ pub fn can_run(state: &State, service: &Service) -> bool {
 }
 
 /// The other members of a service's group, the directly connected ones first. Empty if it is in none.
-pub(crate) fn peers<'a>(state: &'a State, key: &'a ServiceKey, service: &'a Service) -> Vec<Member<'a>> {
+pub fn peers<'a>(state: &'a State, key: &'a ServiceKey, service: &'a Service) -> Vec<Member<'a>> {
     let is_eligible = |member @ (_, service): Member<'_>| {
         is_deployed(service) && shared(state, service).next().is_some() && !is_scattered(state, member)
     };

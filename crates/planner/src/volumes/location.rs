@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use stack_model::inventory::overlap;
 use stack_model::node::PROTOCOL_0_4;
-use stack_model::{Availability, Node, NodeId, Readiness, ServiceKey, Slot, Task, TaskSpec};
+use stack_model::{Availability, NodeId, Readiness, ServiceKey, Slot, Task, TaskSpec};
 
 use super::groups::{self, Member};
 use super::mounts::{Access, accesses, has_anonymous, host_paths, is_alone, is_unwritten, may_become_bound};
@@ -295,11 +295,7 @@ pub(crate) fn apart<'a>(state: &'a State, member: Member<'a>, slot: Slot, anchor
 }
 
 /// The volumes of a slot and its group that have no record, each with the nodes that have reported its data.
-pub(crate) fn unrecorded<'a>(
-    state: &State,
-    members: &[Member<'a>],
-    slot: Slot,
-) -> Vec<(Cow<'a, str>, BTreeSet<NodeId>)> {
+pub fn unrecorded<'a>(state: &State, members: &[Member<'a>], slot: Slot) -> Vec<(Cow<'a, str>, BTreeSet<NodeId>)> {
     let mut found = Vec::new();
     for (index, (_, service)) in members.iter().enumerate() {
         for Access { name, volume, .. } in accesses(&service.task_spec, if index == 0 { slot } else { FIRST }) {
@@ -317,7 +313,7 @@ pub(crate) fn unrecorded<'a>(
 }
 
 /// The node that a slot returns to if it is not [`bound`].
-pub(crate) fn preferred(state: &State, key: &ServiceKey, service: &Service, slot: Slot) -> Option<NodeId> {
+pub fn preferred(state: &State, key: &ServiceKey, service: &Service, slot: Slot) -> Option<NodeId> {
     let Slot::Replica(replica) = slot else { return None };
     let mut mounted: Vec<_> =
         accesses(&service.task_spec, slot).filter(|one| one.volume.is_some() || one.writes).collect();
@@ -358,25 +354,6 @@ pub(crate) fn during_update(state: &State, key: &ServiceKey, service: &Service, 
     written
         .any(|access| state.volumes.contains_key(access.name.as_ref()) && has_data(state, &access.name, node))
         .then_some(node)
-}
-
-/// For a service that has no task and is not [`bound`]: the node that its storage would lead its first task to.
-#[must_use]
-pub fn attracting(state: &State, key: &ServiceKey, service: &Service) -> Option<NodeId> {
-    let group: Vec<Member<'_>> = [(key, service)].into_iter().chain(groups::peers(state, key, service)).collect();
-    let holders = unrecorded(state, &group, FIRST).into_iter().flat_map(|(_, holders)| holders);
-    let is_usable = |node: &NodeId| {
-        let suits = |node: &Node| {
-            node.availability == Availability::Active && schedule::matches_constraints(node, &service.spec)
-        };
-        state.is_up(*node) && state.nodes.get(node).is_some_and(suits)
-    };
-    holders.min_by_key(|node| !is_usable(node)).or_else(|| {
-        let tasks = group.iter().flat_map(|(key, _)| state.tasks_of(key)).filter(|task| task.is_active());
-        let mut running = tasks.map(|task| task.node).filter(|node| state.is_up(*node));
-        let mut previous = group.iter().filter_map(|(key, service)| preferred(state, key, service, FIRST));
-        running.next().or_else(|| previous.find(is_usable))
-    })
 }
 
 /// The node on which the services of a volume run, or last ran.
