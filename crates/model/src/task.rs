@@ -159,6 +159,12 @@ fn ends(range: &[PublishedPort]) -> impl Iterator<Item = (Port, Port)> {
 }
 
 impl Task {
+    /// Whether a host has reported it after a restore, and its spec may be that of no version that the cluster knows.
+    #[must_use]
+    pub const fn is_adopted(&self) -> bool {
+        self.newer || self.spec_version == 0
+    }
+
     /// Whether it has a listener behind a published port. `None` if it lacks that port, if its host has not reported it, or if it
     /// listens at only this end of a range: the listeners of passive FTP and RTP come and go.
     #[must_use]

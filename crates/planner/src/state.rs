@@ -200,6 +200,8 @@ pub struct Service {
     pub rolled_back_digests: Vec<Digest>,
     /// The unfinished moves of a rebalance, by the task that is to leave.
     pub moves: BTreeMap<TaskId, TaskMove>,
+    /// No task of an earlier version starts. Those are from a restored backup, and hosts have run a newer one that the state lacks.
+    pub oldest_startable: u64,
 }
 
 /// The version that `failure_action: rollback` restores.
@@ -227,6 +229,7 @@ impl Service {
             runs: None,
             rolled_back_digests: Vec::new(),
             moves: BTreeMap::new(),
+            oldest_startable: 0,
         }
     }
 
@@ -317,6 +320,11 @@ impl State {
     /// The running tasks with [`Task::newer`].
     pub fn newer_tasks(&self) -> impl Iterator<Item = &Task> {
         self.newer.iter().filter_map(|id| self.tasks.get(id)).filter(|task| task.is_active())
+    }
+
+    pub(crate) fn mark_newer(&mut self, id: TaskId) {
+        self.newer.insert(id);
+        self.tasks.get_mut(&id).into_iter().for_each(|task| task.newer = true);
     }
 
     /// Makes a task with [`Task::newer`] an ordinary, outdated one.

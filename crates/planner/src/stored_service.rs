@@ -1,6 +1,7 @@
 //! Pure. The stored form of a [`Service`]. It has the fields of the first formats, which spread a [`Rollout`] over four of them.
 
 use std::collections::BTreeMap;
+use std::num::NonZeroU64;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
@@ -43,6 +44,8 @@ pub(crate) struct StoredService {
     rolled_back_digests: Vec<Digest>,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     moves: BTreeMap<TaskId, TaskMove>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    oldest_startable: Option<NonZeroU64>,
 }
 
 #[derive(Default, PartialEq, Serialize, Deserialize)]
@@ -92,6 +95,7 @@ impl From<StoredService> for Service {
             runs: stored.runs,
             rolled_back_digests: stored.rolled_back_digests,
             moves: stored.moves,
+            oldest_startable: stored.oldest_startable.map_or(0, NonZeroU64::get),
         }
     }
 }
@@ -125,6 +129,7 @@ impl From<Service> for StoredService {
             runs: service.runs,
             rolled_back_digests: service.rolled_back_digests,
             moves: service.moves,
+            oldest_startable: NonZeroU64::new(service.oldest_startable),
         }
     }
 }

@@ -72,13 +72,48 @@ fn a_restore_names_a_release_that_may_have_been_aborted_since() {
     rebuild(&cluster, "node1");
     let output = text(&on(&cluster, "node1", &["cluster", "restore", &backup, "--passphrase-file", &passphrase]));
     assert!(output.contains("`stack rollout abort shop`") && !output.contains("blog"), "{output}");
-    assert!(output.contains("deploy the files of the running version first"), "{output}");
     cluster.wait("the abort", || {
         let output = on(&cluster, "node1", &["rollout", "abort", "shop"]);
         output.status.success().then_some(()).ok_or(text(&output))
     });
     for task in cluster.wait_ready("shop/web", 2) {
         assert!(crate::sidecars::exec(&cluster, &task, "cat /proc/1/cmdline").unwrap().contains("9991"));
+    }
+    cluster.down();
+}
+
+#[test]
+fn a_canary_after_a_restore_does_not_bring_back_the_version_of_the_backup() {
+    let cluster = cluster(3, 1, &[]);
+    let (backup, passphrase) = (cluster.file("cluster.age", ""), cluster.file("passphrase", "correct horse"));
+    let file = |version: u32, canary: &str| {
+        let keys = format!("environment: {{VERSION: '{version}'}}, deploy: {{replicas: 3}}{canary}");
+        project(&cluster, &[("web", &keys)])
+    };
+    must(&cluster, &["deploy", &file(1, ""), "--stable", "0s"]);
+    must(&cluster, &["cluster", "backup", &backup, "--passphrase-file", &passphrase]);
+    must(&cluster, &["deploy", &file(2, ""), "--stable", "0s"]);
+
+    rebuild(&cluster, "node1");
+    on_ok(&cluster, "node1", &["cluster", "restore", &backup, "--passphrase-file", &passphrase]);
+    cluster.wait("the reports of all hosts", || {
+        let doctor = text(&cluster.stack(&["doctor"]));
+        (!doctor.contains("has not reported since the restore")).then_some(()).ok_or(doctor)
+    });
+    must(&cluster, &["deploy", &file(3, ", x-stack-canary: 1"), "--detach"]);
+    for command in [&["scale", "shop/web=4"][..], &["node", "drain", "node2"]] {
+        let output = cluster.stack(command);
+        assert!(!output.status.success() && text(&output).contains("lacks its last good version"), "{}", text(&output));
+    }
+    cluster.wait("a problem", || {
+        let status = text(&cluster.stack(&["status"]));
+        status.contains("shop/web").then_some(()).ok_or(status)
+    });
+    must(&cluster, &["deploy", &file(2, ", x-stack-canary: 1"), "--stable", "0s"]);
+    assert!(!cluster.stack(&["rollback", "shop"]).status.success());
+    must(&cluster, &["scale", "shop/web=4"]);
+    for task in cluster.wait_ready("shop/web", 4) {
+        assert_eq!(crate::sidecars::exec(&cluster, &task, "echo $VERSION").unwrap().trim(), "2");
     }
     cluster.down();
 }

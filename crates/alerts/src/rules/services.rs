@@ -381,15 +381,16 @@ impl Subject<'_> {
 
     fn closed_route(&self) -> Option<Finding> {
         let ingress = &self.state.ingress;
-        // An address without a route has no service.
-        let mut servers = self
-            .state
-            .services_of(&self.key.stack)
-            .filter(|(_, one)| !(one.removing || one.stopped || one.spec.mode.is_job()));
+        let is_reported = |key: &ServiceKey| {
+            self.state.services.get(key).is_some_and(|one| !(one.removing || one.stopped || one.spec.mode.is_job()))
+        };
+        // An address without a route has no service, and a restore stops the former name of a service.
+        let mut servers = self.state.services_of(&self.key.stack).filter(|(key, _)| is_reported(key));
         let is_first = ingress.restored.is_some() && servers.next().is_some_and(|(key, _)| key == self.key);
         let is_own = |address: &&String| {
             let (host, path) = address.split_at(address.find('/').unwrap_or(0));
-            let routes = ingress.routes().filter(|(key, ..)| key.stack == self.key.stack).map(|(.., route)| route);
+            let routes = ingress.routes().filter(|(key, ..)| key.stack == self.key.stack && is_reported(key));
+            let routes = routes.map(|(.., route)| route);
             let own = &self.service.spec.ingress;
             stack_model::ingress::serving_route(routes, host, path).map_or(is_first, |route| own.contains(route))
         };
@@ -490,7 +491,8 @@ impl Subject<'_> {
     }
 
     fn newer_than_backup(&self) -> Option<Finding> {
-        self.live_tasks().find(|task| task.newer)?;
+        let is_kept = self.service.lacks_fallback() && self.service.rollout.is_frozen();
+        self.live_tasks().find(|task| task.newer || (is_kept && task.is_adopted()))?;
         let hint = format!("deploy the files of the running version of {}", self.key.stack);
         let finding = self.finding(AlertKind::MissingReplicas, "runs a version that the restored backup lacks", hint);
         Some(finding.details(["neither a replacement of its tasks nor a rollback can restore that version".to_owned()]))

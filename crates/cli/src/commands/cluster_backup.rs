@@ -173,10 +173,6 @@ pub async fn restore(session: &Session, opened: Opened, advertise: Option<Socket
     output::warning(
         "routes lack their later access rules until a deploy, and removed ports are open again. Only a host that returns and knows better closes them",
     );
-    output::warning(
-        "deploy the files of the running version first: until a release of another one succeeds, new tasks can get the version \
-         of the backup",
-    );
     warn_of_releases(&client).await;
     output::note(
         "later changes of that state are lost, but newer volumes and tasks stay, except for canaries: deploy the current files. Stacks \

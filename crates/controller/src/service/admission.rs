@@ -52,7 +52,7 @@ pub(super) fn check(state: &State, command: &Command, now: Timestamp) -> Result<
             ingress_checks::check_update(state, *kind, name, content, now)
         }
         Command::UpdateNode { id, availability: Some(Availability::Drain), .. } => {
-            let mut tasks = state.newer_tasks().filter(|task| task.node == *id);
+            let mut tasks = state.tasks_on(*id).filter(|task| task.is_active() && task.is_adopted());
             tasks.try_for_each(|task| Ok(reconciliation::check_replaceable(state, &task.service)?))
         }
         Command::ChangeAccess { change } => access_change(state, change),

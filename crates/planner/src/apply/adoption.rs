@@ -45,6 +45,9 @@ pub(super) fn reconcile(state: &mut State, host: HostState) -> bool {
             };
             let status = host.report.tasks.get(id).filter(counts);
             let status = status.filter(|status| !would_start_empty(state, node, assigned, status));
+            if status.is_some_and(|status| is_running(assigned, status)) && !state.tasks.contains_key(id) {
+                supersede_late(state, assigned);
+            }
             // Work on a copy, so that a task that cannot be adopted leaves no partial changes.
             let mut next = state.clone();
             if status.is_some() && !state.tasks.contains_key(id) && adopt(&mut next, &host, *id, assigned).is_some() {
@@ -221,9 +224,9 @@ fn adopt(state: &mut State, host: &HostState, id: TaskId, assigned: &AssignedTas
     if status.phase == Phase::Complete {
         return runs::adopt(state, host, (id, assigned), status);
     }
+    let resumed = state.reconciliation.as_ref()?.resumed;
     let rivals: Vec<&Task> =
         state.tasks_in(key, assigned.slot).filter(|task| task.is_active() && task.node != node).collect();
-    let resumed = state.reconciliation.as_ref()?.resumed;
     let prevails = |rival: &&Task| {
         if rival.revision < resumed {
             return !(status.ready && is_expendable(state, &rival.spec, &rival.status));
@@ -285,6 +288,26 @@ fn adopt(state: &mut State, host: &HostState, id: TaskId, assigned: &AssignedTas
     Some(())
 }
 
+/// A release has taken the version of the backup for the last good one, before a host has reported a later one.
+fn supersede_late(state: &mut State, AssignedTask { service: key, spec, .. }: &AssignedTask) -> Option<()> {
+    let found = state.reconciliation.as_ref().filter(|_| state.controllers_support(PROTOCOL_0_4));
+    let resumed = found.filter(|found| found.is_decided(key))?.resumed;
+    if let Some(service) = state.services.get_mut(key) {
+        let stable = service.rollout.stable();
+        let earlier = stable.map(|stable| &stable.task_spec).or(service.previous.as_ref().map(|one| &one.task_spec));
+        let is_kept = service.version < resumed;
+        let of_backup = if is_kept { Some(&service.task_spec) } else { earlier };
+        if (is_kept && !service.removing) || of_backup.is_some_and(|known| reconciliation::is_same_spec(known, spec)) {
+            return None;
+        }
+        if is_kept || stable.is_some_and(|stable| stable.version < resumed) {
+            service.supersede(resumed);
+        }
+    }
+    let later = state.stacks.get_mut(&key.stack)?.versions.iter_mut().filter(|version| version.revision >= resumed);
+    later.filter_map(|version| version.release.as_mut()).next().map(|first| first.follows_restore = true)
+}
+
 /// Whether a task neither works nor has data.
 fn is_expendable(state: &State, spec: &TaskSpec, status: &TaskStatus) -> bool {
     let has_data = spec.with_sidecars().any(|spec| volumes::has_local_data(state, spec));
@@ -293,10 +316,12 @@ fn is_expendable(state: &State, spec: &TaskSpec, status: &TaskStatus) -> bool {
 
 /// Whether a task that the restored cluster has started for want of a report has a version that the reported one has superseded.
 fn is_older_version(state: &State, started: &Task, reported: &AssignedTask) -> bool {
-    let stable = state.services.get(&started.service).and_then(|service| service.rollout.stable());
+    let service = state.services.get(&started.service);
+    let stable = service.and_then(|service| service.rollout.stable());
     let mut known = [&started.spec].into_iter().chain(stable.map(|stable| &stable.task_spec));
     state.controllers_support(PROTOCOL_0_4)
-        && state.reconciliation.as_ref().is_some_and(|found| !found.is_decided(&started.service))
+        && (state.reconciliation.as_ref().is_some_and(|found| !found.is_decided(&started.service))
+            || service.is_some_and(|service| started.spec_version < service.oldest_startable))
         && !known.any(|spec| reconciliation::is_same_spec(spec, &reported.spec))
         && !volumes::has_anonymous(state, started)
 }
@@ -402,10 +427,8 @@ fn add_service(state: &mut State, host: &HostState, assigned: &AssignedTask) -> 
     }
     state.services.insert(key.clone(), Service::new(spec, Arc::clone(task), revision));
     // Those of a former name would end for lack of slots.
-    for id in state.tasks_of(key).filter(|task| task.is_active()).map(|task| task.id).collect::<Vec<_>>() {
-        state.newer.insert(id);
-        state.tasks.get_mut(&id)?.newer = true;
-    }
+    let active: Vec<TaskId> = state.tasks_of(key).filter(|task| task.is_active()).map(|task| task.id).collect();
+    active.into_iter().for_each(|id| state.mark_newer(id));
     Some(())
 }
 

@@ -242,7 +242,7 @@ pub(super) fn control_rollout(
             }
             if state.controllers_support(PROTOCOL_0_4) {
                 let promoted = select(&|_, service| has_canaries(service));
-                promoted.iter().try_for_each(|key| reconciliation::check_replaceable(state, key))?;
+                promoted.iter().try_for_each(|key| reconciliation::check_defined(state, key))?;
             }
             let unready =
                 select(&|key, service| has_canaries(service) && !stable::awaits_promotion(state, key, service));
@@ -322,7 +322,7 @@ pub(super) fn update_file(
             let mounts_it = |spec: &TaskSpec| spec.files.iter().any(|file| file.name == name && file.content == id);
             let has_it = state.tasks_of(key).any(|task| task.newer && mounts_it(&task.spec))
                 && state.tasks_of(key).all(|task| !task.is_active() || mounts_it(&task.spec))
-                && reconciliation::check_replaceable(state, key).is_err()
+                && reconciliation::check_defined(state, key).is_err()
                 && state.controllers_support(PROTOCOL_0_4);
             if service.removing || has_it || !is_outdated(service) {
                 continue;

@@ -159,6 +159,8 @@ fn store_stack(state: &mut State, deploy: Deploy, entry: &Entry) -> Result<Appli
     let is_gone =
         |key: &&ServiceKey| !spec.services.contains_key(&key.service) && (in_scope(key) || !state.is_placeholder(key));
     let gone: Vec<ServiceKey> = services_of(state, &spec.name).filter(is_gone).cloned().collect();
+    let superseded: BTreeSet<ServiceKey> =
+        desired.keys().chain(&gone).filter(|key| reconciliation::is_superseded(state, key)).cloned().collect();
     for key in &gone {
         if let Some(service) = state.services.get_mut(key) {
             service.removing = true;
@@ -167,29 +169,27 @@ fn store_stack(state: &mut State, deploy: Deploy, entry: &Entry) -> Result<Appli
         }
     }
     let mut released: BTreeSet<ServiceKey> = desired.keys().cloned().chain(gone.into_iter().filter(in_scope)).collect();
-    let mut follows_restore = false;
+    let has_closed_routes =
+        state.controllers_support(PROTOCOL_0_4) && state.ingress.closed(&spec.name).next().is_some();
     // New content is no reason to run the old migration that a rollback has left out.
     let keeps_skipped = options.kind == ReleaseKind::FileUpdate && state.controllers_support(PROTOCOL_0_4);
     let skipped = state.services_of(&spec.name).filter(|(_, job)| keeps_skipped && job.rollout.is_skipped());
     let skipped: Vec<ServiceKey> = skipped.map(|(key, _)| key.clone()).collect();
-    let migrated: BTreeSet<ServiceKey> =
-        desired.keys().filter(|key| reconciliation::newer_job(state, key).is_some()).cloned().collect();
+    let follows_restore = has_closed_routes || !superseded.is_empty();
     for (key, (service, task_spec)) in desired {
-        let ran_newer = state.controllers_support(PROTOCOL_0_4)
-            && (reconciliation::check_replaceable(state, &key).is_err()
-                || migrated.contains(&key)
-                || state.ingress.closed(&key.stack).next().is_some());
         let was_stopped = state.services.get(&key).is_some_and(|service| service.stopped);
         put_service(state, key.clone(), service, task_spec, (options.force, only_scales), request);
-        // The version of the backup may not suit the data any more, or lack access rules.
-        if let Some(service) = state.services.get_mut(&key).filter(|_| ran_newer) {
-            (service.previous, follows_restore) = (None, true);
-        }
+        // The version of the backup may lack access rules, or have a successor on an awaited host.
+        let is_doubtful = has_closed_routes || reconciliation::is_unconfirmed(state, &key);
+        state.services.get_mut(&key).filter(|_| is_doubtful).into_iter().for_each(|one| one.previous = None);
         // New content is no reason to start a service.
         if was_stopped && options.kind == ReleaseKind::FileUpdate {
             state.services.get_mut(&key).into_iter().for_each(|service| service.stopped = true);
             released.remove(&key);
         }
+    }
+    for key in &superseded {
+        state.services.get_mut(key).into_iter().for_each(|service| service.supersede(revision));
     }
     restart_dependents(state, &keys, request);
     for key in keys.iter().filter(|key| in_scope(key)) {

@@ -53,9 +53,7 @@ impl<'a> Placing<'a, '_, '_> {
     /// The best node. Nodes in `avoid` are used only if no other fits.
     pub(crate) fn choose(&mut self, slot: Slot, avoid: &[NodeId], instead_of: Option<&Task>) -> Result<NodeId, String> {
         let (state, desired) = (self.state, TaskRequest::new(self.key, self.service, instead_of));
-        if let Some(job) = reconciliation::newer_job(state, self.key) {
-            return Err(format!("{job} has run in a version that the restored backup lacks: deploy the current files"));
-        }
+        reconciliation::forbids_start(state, self.key, self.service).map_or(Ok(()), Err)?;
         let only = |node| Hints { only: Some(node), ..Hints::default() };
         let is_working = state.tasks_in(self.key, slot).any(|task| task.is_active() && task.status.ready);
         // A task starts with its existing volumes, from a reserve.

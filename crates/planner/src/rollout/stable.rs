@@ -65,7 +65,8 @@ pub(crate) fn track(before: &State, state: &mut State) {
         if let Some(old) = old.filter(|old| old.version != service.version && (!old.removing || has_served_on)) {
             begin_version(old, service);
             // A restore adopts no canary, so that version was promoted. The stable one would start beside it.
-            let runs_it = |task: &Task| task.newer && task.is_active() && is_same_spec(&task.spec, &service.task_spec);
+            let runs_it =
+                |task: &Task| task.is_adopted() && task.is_active() && is_same_spec(&task.spec, &service.task_spec);
             if before.controllers_support(PROTOCOL_0_4) && before.tasks_of(key).any(runs_it) {
                 service.rollout.set_canaries(false);
             }

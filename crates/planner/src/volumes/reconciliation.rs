@@ -12,6 +12,9 @@ use crate::rejected::Rejected;
 use crate::state::{Service, State};
 use crate::volumes;
 
+const LACKS_FALLBACK: &str = "the restored backup lacks its last good version, and no release has succeeded since: \
+                              deploy a version that works, and promote any canaries";
+
 /// The state kept from a restore until the last host has reported.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reconciliation {
@@ -131,7 +134,7 @@ pub(crate) fn awaits_volume(state: &State, key: &ServiceKey, service: &Service, 
 
 /// A job that has run in a version that the backup lacks, and that a service depends on or shares a volume with. It may have migrated
 /// the data, so the restored version of the service must not start, unless it is known to run beside that job.
-pub(crate) fn newer_job<'a>(state: &'a State, key: &'a ServiceKey) -> Option<&'a ServiceKey> {
+fn newer_job<'a>(state: &'a State, key: &'a ServiceKey) -> Option<&'a ServiceKey> {
     let service = state.services.get(key).filter(|service| !state.newer.is_empty() && !service.is_sidecar())?;
     let is_confirmed = |task: &Task| {
         let has_run_since = task.ended_at.is_none_or(|end| state.restored_at.is_some_and(|restored| end > restored));
@@ -190,15 +193,62 @@ pub fn is_same_spec(one: &TaskSpec, other: &TaskSpec) -> bool {
     TaskSpec { round: other.round, ..one.clone() } == *other
 }
 
+impl Service {
+    /// Whether the version that its slots would fall back to is from a restored backup, and has had a successor.
+    #[must_use]
+    pub fn lacks_fallback(&self) -> bool {
+        self.rollout.stable().map_or(self.version, |stable| stable.version) < self.oldest_startable
+    }
+
+    /// Gives up the versions before the present one, or all of a removed service.
+    pub(crate) fn supersede(&mut self, revision: u64) {
+        (self.oldest_startable, self.previous) = (if self.removing { revision } else { self.version }, None);
+    }
+}
+
+/// Whether hosts have run a version that the restored backup lacks, and no release of the service has succeeded since.
+pub(crate) fn is_superseded(state: &State, key: &ServiceKey) -> bool {
+    let lacks_fallback = state.services.get(key).is_some_and(Service::lacks_fallback);
+    state.controllers_support(PROTOCOL_0_4)
+        && (lacks_fallback || check_defined(state, key).is_err() || newer_job(state, key).is_some())
+}
+
+/// Whether only hosts that have yet to report know which version of a service runs.
+pub(crate) fn is_unconfirmed(state: &State, key: &ServiceKey) -> bool {
+    let found = waiting(state).filter(|found| !found.is_decided(key) && state.controllers_support(PROTOCOL_0_4));
+    let mut reported = state.tasks_of(key).filter(|task| task.is_active() && !state.is_pending(task.node));
+    found.is_some_and(|found| reported.all(|task| task.revision >= found.resumed))
+}
+
+/// Why no task of a version may start: it may not suit the data any more.
+pub(crate) fn forbids_start(state: &State, key: &ServiceKey, version: &Service) -> Option<String> {
+    if version.version < state.services.get(key)?.oldest_startable {
+        return Some(LACKS_FALLBACK.to_owned());
+    }
+    let has_replaced =
+        |task: &Task| task.service == *key && task.status.ready && !is_same_spec(&task.spec, &version.task_spec);
+    let successor = newer_job(state, key).or_else(|| state.newer_tasks().any(has_replaced).then_some(key))?;
+    Some(format!("{successor} has run in a version that the restored backup lacks: deploy the current files"))
+}
+
 /// Checks that a service's tasks can be stopped and recreated unchanged.
 ///
 /// # Errors
 /// Fails if the restored state lacks the definition of the running tasks.
 pub fn check_replaceable(state: &State, key: &ServiceKey) -> Result<(), Rejected> {
+    if state.services.get(key).is_some_and(|one| one.lacks_fallback() && (one.removing || one.rollout.is_frozen())) {
+        let action = format!("start or replace tasks of `{key}`");
+        return Err(Rejected::NotPossible { action, reason: LACKS_FALLBACK.to_owned() });
+    }
+    check_defined(state, key)
+}
+
+/// Checks that the service was deployed since hosts have reported a version that the restored backup lacks.
+pub(crate) fn check_defined(state: &State, key: &ServiceKey) -> Result<(), Rejected> {
     newer_specs(state, key).next().map_or(Ok(()), |_| Err(Rejected::NewerThanBackup { service: key.clone() }))
 }
 
 /// Accepts an edit only if it matches what is running, because the client based it on a stale or incomplete definition.
 pub(crate) fn check_edit(state: &State, key: &ServiceKey, desired: &TaskSpec) -> Result<(), Rejected> {
-    if newer_specs(state, key).any(|spec| is_same_spec(spec, desired)) { Ok(()) } else { check_replaceable(state, key) }
+    if newer_specs(state, key).any(|spec| is_same_spec(spec, desired)) { Ok(()) } else { check_defined(state, key) }
 }

@@ -299,6 +299,7 @@ impl OnCall<'_> {
         self.eventually("4-full-disk", &format!("lacks_problem '.key == \"disk:{WORKER}\"'"))?;
         self.release(Version::Good, false, false)?;
         self.must("back_up")?;
+        let backed_up = self.releases.expected();
         if is_stale {
             self.release(Version::Good, false, false)?;
         }
@@ -311,8 +312,11 @@ impl OnCall<'_> {
         if is_stale {
             // It could only go back two releases.
             self.execute("stack rollback shop")?;
-            // Replacements of lost tasks have the version of the backup, so a single request may miss the newer one.
             self.eventually("12-rollback", &format!("serves {last}"))?;
+            self.must(&format!("tasks_in {backed_up} >before"))?;
+            self.release(Version::Canary, false, false)?;
+            self.execute("stack scale $(server)=9 --detach")?;
+            self.check("12-superseded", &format!("sleep 3; ! tasks_in {backed_up} | grep -vxFf before"))?;
         }
         self.release(Version::Good, false, false)?;
         if is_stale {

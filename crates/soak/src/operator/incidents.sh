@@ -35,13 +35,15 @@ END
 is_decided() { stack rollout status shop --format json | jq -e '.outcome != "in_progress" or .needs_operator' >/dev/null; }
 # The service of shop, by its present name.
 server() { stack inspect shop | jq -r '"shop/" + if .spec.services.app then "app" else "web" end'; }
-versions() {
+task_versions() {
     local task
     for task in $(stack ps shop --format json |
         jq -r '.[] | select(.desired == "running" and .ready and (.service | test("pre-start") | not)).id'); do
-        stack exec "$task" sh -c 'echo $VERSION'
-    done | sort -u | xargs
+        stack exec "$task" sh -c "echo $task \$VERSION"
+    done
 }
+versions() { task_versions | cut -d ' ' -f 2 | sort -u | xargs; }
+tasks_in() { task_versions | awk -v version="$1" '$2 == version { print $1 }'; }
 # Whether the published port answers with a version. A host prefers its own tasks, which may be canaries, so any host counts.
 port_answers() {
     local task

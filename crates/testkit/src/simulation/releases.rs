@@ -306,6 +306,8 @@ pub(super) fn check_transition(before: &State, after: &State) -> Result<(), Stri
             // A service that has failed may recover after the verdict, and an untried one may fail.
             let has_only_late_evidence = |earlier: &Release| {
                 let mut updated = Release { failed_jobs: release.failed_jobs.clone(), ..earlier.clone() };
+                // A late host may show that it has followed a version that a restored backup lacks.
+                updated.follows_restore |= release.follows_restore;
                 match earlier.outcome {
                     ReleaseOutcome::Succeeded => {
                         updated.unproven = &(&earlier.unproven | &earlier.services) & &release.unproven
