@@ -357,6 +357,29 @@ fn a_restore_names_the_site_that_its_backup_lacks() {
 }
 
 #[test]
+fn a_restore_names_the_closed_route_of_a_renamed_service() {
+    let cluster = cluster(2, 1, &[]);
+    let file = |version| {
+        let route = "{host: shop.test, port: 8080, tls: none}";
+        shop(version, ON_NODE2, &[route], "    networks: {default: {aliases: [front]}}")
+    };
+    deploy_ok(&cluster, &file("1"));
+    let (backup, passphrase) = (cluster.file("backup.age", ""), cluster.file("passphrase", "correct horse"));
+    cluster.stack_ok(&["cluster", "backup", &backup, "--passphrase-file", &passphrase, "--images"]);
+    let renamed = file("2").replace("  web:", "  site:");
+    deploy_ok(&cluster, &renamed);
+    crate::inventory::rebuild(&cluster, "node1");
+    crate::commands::on_ok(&cluster, "node1", &["cluster", "restore", &backup, "--passphrase-file", &passphrase]);
+    let status = || text(&cluster.stack(&["status"]));
+    cluster.wait("the problem", || {
+        status().contains("shop/site is closed at shop.test/").then_some(()).ok_or_else(status)
+    });
+    deploy_ok(&cluster, &renamed);
+    assert_eq!(curl(&cluster, "node2", &["http://shop.test/"]), "2");
+    cluster.down();
+}
+
+#[test]
 fn a_restore_leaves_a_published_port_with_a_renamed_service() {
     let cluster = cluster(2, 1, &[]);
     let file = |version| shop(version, ON_NODE2, &[], "    ports: ['8080:8080']");
