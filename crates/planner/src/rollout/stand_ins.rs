@@ -9,7 +9,7 @@ use crate::rollout::{self, Candidate, Needs, SlotState, desired_slots, drain, is
 use crate::schedule::{fits_an_empty_node, is_on_drained_node};
 use crate::state::{Service, State};
 use crate::volumes::groups::Member;
-use crate::volumes::{location, writers};
+use crate::volumes::{location, reconciliation, writers};
 use crate::{renames, volumes};
 
 /// Whether a removed service serves for its successor.
@@ -90,7 +90,10 @@ pub(super) fn is_crowded_out(state: &State, key: &ServiceKey, service: &Service)
             && !is_kept_from_data(state, key, service, slot)
     };
     let is_pending = service.unplaced.is_some() && !service.rollout.is_gated() && !service.removing;
+    // The pending tasks may be those of a version that a restore has superseded.
+    let stable = (is_pending && service.rollout.is_frozen()).then(|| service.as_stable()).flatten();
     is_pending
+        && reconciliation::forbids_start(state, key, stable.as_ref().unwrap_or(service)).is_none()
         && fits_an_empty_node(state, key, service)
         && desired_slots(state, key, service).into_iter().any(lacks_room)
 }

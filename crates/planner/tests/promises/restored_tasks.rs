@@ -205,7 +205,7 @@ proptest! {
 
     #[test]
     fn a_superseded_version_of_the_backup_never_starts_after_a_deploy(
-        (before, has_canary) in (steps(), any::<bool>()),
+        (before, has_canary, scaled, is_host_lost) in (steps(), any::<bool>(), 1..7_u32, any::<bool>()),
         first in prop_oneof![3 => deploys().prop_map(Later::Step), 1 => Just(Later::Redeploy)],
         steps in prop::collection::vec(later(), 0..5),
         replicas in 1..4_u32,
@@ -220,13 +220,26 @@ proptest! {
         let good = Step::Deploy { is_broken: false, has_canary, is_renamed: false };
         play(&mut cluster, &[good, Step::Rollout(RolloutAction::Promote)], policy);
         let last_file = StackSpec::clone(&app(&cluster).spec);
+        play(&mut cluster, &[Step::Scale(scaled)], policy);
 
         let lost = std::mem::replace(&mut cluster.state, backup.clone());
         recover_without_controllers(&mut cluster.state, cluster.now, None);
         order[..in_time].iter().for_each(|host| report(&mut cluster, &lost, *host));
+        if is_host_lost && in_time == 3 {
+            play_later(&mut cluster, Later::LoseHost(1), &last_file, policy);
+        }
         let deployed_at = cluster.state.revision;
+        let is_newer = |task: &&Task| task.newer && cluster.state.is_up(task.node);
+        let newer: BTreeSet<_> = working(&cluster).filter(is_newer).map(describe).collect();
+        let is_known = in_time == 3 && !newer.is_empty();
         play_later(&mut cluster, first, &last_file, policy);
+        if is_known && matches!(first, Later::Step(Step::Deploy { has_canary: true, is_renamed: false, .. })) {
+            let left: BTreeSet<_> = working(&cluster).map(describe).collect();
+            prop_assert!(left.is_superset(&newer), "a canary has left {left:?} of {newer:?}");
+        }
         order[in_time..].iter().for_each(|host| report(&mut cluster, &lost, *host));
+        // Nothing shows that there was a later version if all its tasks were lost.
+        prop_assume!(is_known || in_time < 3);
         let known_at = if in_time == 3 { deployed_at } else { cluster.state.revision };
 
         let is_superseded = |task: &&Task| {
