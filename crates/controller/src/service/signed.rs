@@ -6,10 +6,11 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use stack_api::ErrorCode;
 use stack_api::views::ResolvedImage;
+use stack_impact::trust_patterns;
 use stack_model::signature::{self, Signature};
 use stack_model::{Digest, Reference};
 use stack_planner::State;
-use stack_planner::images::{self, trust};
+use stack_planner::images;
 
 use super::{Context, Failure};
 use crate::signatures::VerifyingKey;
@@ -66,7 +67,7 @@ pub(super) async fn check(context: &Context, state: &State, resolved: &[Resolved
     for ResolvedImage { reference, digest, .. } in resolved {
         let Ok(named) = reference.parse::<Reference>() else { continue };
         let name = super::images::stored_name(state, &named);
-        let rules = trust::rules_for(state, &named.name());
+        let rules = trust_patterns::rules_for(state, &named.name());
         let is_known = |key: &str| {
             let verified = context.verified.0.lock();
             verified.contains(&(digest.clone(), key.to_owned()))
