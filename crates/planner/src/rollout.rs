@@ -33,6 +33,7 @@ use crate::networks::ports;
 use crate::partners;
 use crate::rollout::machine::{Rollout, Update, UpdateState};
 use crate::rollout::stable::Lanes;
+use crate::rollout::status::has_failed;
 use crate::schedule::{self, affinity, is_on_drained_node};
 use crate::state::{Service, State};
 use crate::volumes::{self, location, reconciliation};
@@ -348,7 +349,7 @@ pub(crate) fn needs<'a>(
         };
         match standing {
             SlotState::Settled(task) => {
-                failed |= task.is_none() && tasks.last().is_some_and(|last| last.status.phase == Phase::Failed);
+                failed |= task.is_none() && tasks.last().is_some_and(|last| has_failed(state, service, last));
                 last_ready = last_ready.max(task.and_then(|task| task.ready_since));
             }
             SlotState::Busy => {
@@ -567,7 +568,7 @@ fn stand_without_good_one<'a>(
         && last.desired == DesiredState::Running
         && is_current(service, last)
     {
-        if is_misplaced || last.status.phase == Phase::Complete {
+        if is_misplaced || (last.status.phase == Phase::Complete && !has_failed(state, service, last)) {
             needs.stops.push(incumbent.id);
             return SlotState::Busy;
         }
@@ -630,10 +631,10 @@ fn check_rollout(
     };
     let policy = policy(service);
     // The failure of an earlier attempt still counts if nothing is going to replace its task.
-    let stays_broken = |Task { desired, status, .. }: &Task| {
+    let stays_broken = |task @ Task { desired, status, .. }: &Task| {
         let keeps_crashing = !status.ready && status.restarts >= verdict::CRASH_LOOP_RESTARTS;
         *desired == DesiredState::Running
-            && (keeps_crashing || status.listen_timed_out || status.phase == Phase::Failed)
+            && (keeps_crashing || status.listen_timed_out || has_failed(state, service, task))
     };
     let failed: Vec<&Task> = state
         .tasks_of(key)
@@ -644,6 +645,7 @@ fn check_rollout(
                 let proved = task.ready_since.is_some_and(|since| now.since(since) >= policy.monitor)
                     || (!service.rollout.has_canaries() && has_outlasted(task, policy.monitor));
                 matches!(task.status.phase, Phase::Failed | Phase::Rejected)
+                    || (task.service == *key && has_failed(state, service, task))
                     || (task.status.restarts > 0 && !proved)
                     || listeners::has_timed_out(state, service, task)
             })

@@ -573,3 +573,27 @@ fn a_rollback_to_a_scaling_does_not_deploy_the_release_that_had_been_rolled_back
     cluster.wait_ready("shop/web", 2);
     cluster.down();
 }
+
+#[test]
+fn a_server_that_exits_with_0_fails_its_release() {
+    let cluster = cluster(1, 1, &[]);
+    let deploy = |command: &str, keys: &str| {
+        let update = "replicas: 2, update_config: {order: start-first, failure_action: rollback, monitor: 1s}";
+        let keys = format!("command: [{command}], restart: on-failure, deploy: {{{update}}}, {keys}");
+        let file = format!("name: shop\nservices: {{web: {{image: 'busybox:test', stop_grace_period: 0s, {keys}}}}}");
+        let output = cluster.stack(&["deploy", &cluster.file("app.yml", &file), "--stable", "1s"]);
+        (output.status.code(), text(&output))
+    };
+    let server = "ports: ['8080:8080']";
+    assert_eq!(deploy("'true'", server).0, Some(4), "a first deploy");
+    assert_eq!(deploy("httpd, -f, -p, '8080'", server).0, Some(0));
+    let tasks = || Vec::from_iter(cluster.wait_ready("shop/web", 2).iter().map(|task| task["id"].clone()));
+    let before = tasks();
+    // The second is no server, but a canary is meant to keep running too.
+    for keys in [server, "x-stack-canary: 1"] {
+        let (code, output) = deploy("httpd, -p, '8080'", keys);
+        assert!(code == Some(4) && output.contains("exit code 0"), "{output}");
+        assert_eq!(tasks(), before);
+    }
+    cluster.down();
+}

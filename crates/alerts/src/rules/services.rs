@@ -14,6 +14,7 @@ use stack_model::{
 };
 use stack_planner::names::{because, located};
 use stack_planner::rollout::drain::serves;
+use stack_planner::rollout::status::is_server;
 use stack_planner::rollout::{published_ports, stable};
 use stack_planner::volumes::reconciliation::check_replaceable;
 use stack_planner::{Service, ServiceStatus, State, desired_slots, is_current, renames, service_status, volumes};
@@ -93,18 +94,6 @@ fn lost_stack(state: &State, stack: &StackName) -> Finding {
     let hint = format!("deploy its current stack file, or give up its names with `stack rm {stack}`");
     let finding = Finding::new(format!("routes:{stack}"), AlertKind::MissingReplicas, stack.as_str(), summary, hint);
     finding.of_stack(Some(stack)).critical_if(true)
-}
-
-/// Whether clients expect a service to keep running, so that even a successful exit is a problem.
-#[must_use]
-pub fn is_server(state: &State, key: &ServiceKey, service: &Service) -> bool {
-    let spec = &service.spec;
-    let has_clients = !spec.ingress.is_empty() || !spec.ports.is_empty();
-    let has_check =
-        spec.container.healthcheck.as_ref().is_some_and(|check| check.test.first().is_none_or(|word| word != "NONE"));
-    (has_clients || has_check)
-        && !service.is_sidecar()
-        && state.stacks.get(&key.stack).is_some_and(|stack| !stack.spec.runs_once(&key.service))
 }
 
 fn retries_forever(service: &Service) -> bool {
@@ -273,8 +262,7 @@ impl Subject<'_> {
 
     fn missing_replicas(&self) -> Option<Finding> {
         let ServiceStatus { desired, ready, completed, updated, converged, .. } = self.status;
-        let has_ended = completed > 0 && is_server(self.state, self.key, self.service);
-        if !has_ended && (converged || ready + completed >= desired) {
+        if converged || ready + completed >= desired {
             return None;
         }
         let slots = self.missing_slots();

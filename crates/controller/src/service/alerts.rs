@@ -77,8 +77,7 @@ fn status_view(context: &Context, state: &State) -> StatusView {
     for (key, service) in state.services.iter().filter(|(key, _)| context.sees(Some(&key.stack))) {
         services += 1;
         if let Some(status) = service_status(state, key).filter(|_| !service.spec.mode.is_job()) {
-            let completed = if rules::is_server(state, key, service) { 0 } else { status.completed };
-            replicas.ready += (status.ready + completed).min(status.desired);
+            replicas.ready += (status.ready + status.completed).min(status.desired);
             replicas.total += status.desired;
         }
     }

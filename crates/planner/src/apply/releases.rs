@@ -16,7 +16,7 @@ use crate::rejected::Rejected;
 use crate::release::ReleaseOptions;
 use crate::release::history::is_same_service;
 use crate::release::rollback::{Target, effective_target};
-use crate::rollout::status::status_of;
+use crate::rollout::status::{self, status_of};
 use crate::rollout::verdict::{self, Verdict};
 use crate::rollout::{is_current, stable};
 use crate::state::{Service, Stack, State};
@@ -95,7 +95,8 @@ pub(super) fn prepare_service(state: &mut State, key: &ServiceKey, stack: &Stack
     let is_resumed = options.resume && (service.rollout.has_failed() || options.kind == ReleaseKind::Retry);
     let is_failed = |task: &&Task| {
         let is_crashing = is_resumed && task.is_active() && !task.status.ready && task.status.restarts > 0;
-        is_current(service, task) && (is_crashing || matches!(task.status.phase, Phase::Failed | Phase::Rejected))
+        is_current(service, task)
+            && (is_crashing || task.status.phase == Phase::Rejected || status::has_failed(state, service, task))
     };
     // The failures of an earlier attempt at the same spec would keep their slots from getting new tasks.
     let failed: Vec<_> =

@@ -98,13 +98,13 @@ pub(crate) fn set_stopped(
 
 /// A task that has exhausted its restart policy would keep its slot empty after the start. Returns whether there was one.
 fn dismiss_failed_tasks(state: &mut State, key: &ServiceKey) -> bool {
-    let is_server = state.services.get(key).is_some_and(|service| !service.spec.mode.is_job());
+    let Some(service) = state.services.get(key).filter(|service| !service.spec.mode.is_job()) else { return false };
     let has_failed = |task: &&Task| {
         task.desired == DesiredState::Running
-            && matches!(task.status.phase, Phase::Failed | Phase::Rejected)
+            && (task.status.phase == Phase::Rejected || crate::rollout::status::has_failed(state, service, task))
             && !state.tasks_in(key, task.slot).any(Task::is_active)
     };
-    let own = state.tasks_of(key).filter(|_| is_server && state.controllers_support(PROTOCOL_0_4));
+    let own = state.tasks_of(key).filter(|_| state.controllers_support(PROTOCOL_0_4));
     let failed: Vec<_> = own.filter(has_failed).map(|task| task.id).collect();
     for id in &failed {
         state.tasks.get_mut(id).into_iter().for_each(|task| task.desired = DesiredState::Stopped);

@@ -120,7 +120,7 @@ pub(super) fn is_unproven(
     needs: &mut Needs<'_>,
 ) -> bool {
     let of_task = |task: &Task| match task.status.phase {
-        Phase::Complete => Some(task.created_at),
+        Phase::Complete if !rollout::status::has_failed(state, service, task) => Some(task.created_at),
         _ => task.ready_since.map(|since| since + service.spec.update.monitor),
     };
     // A task that was told to stop completes, too.

@@ -1,6 +1,7 @@
 //! Pure. The status of a service, for display and for deploys that wait.
 
-use stack_model::{DesiredState, Phase, Readiness, ServiceKey, Slot};
+use stack_model::node::PROTOCOL_0_4;
+use stack_model::{DesiredState, Phase, Readiness, ServiceKey, Slot, Task};
 
 use crate::partners;
 use crate::rollout::{desired_slots, former_slots, is_current};
@@ -63,8 +64,9 @@ pub(crate) fn status_of(state: &State, key: &ServiceKey, service: &Service) -> S
                 updated |= serves && current && is_allowed && !is_job;
                 leftovers |= !current;
             } else if current && task.desired == DesiredState::Running {
-                completed |= task.status.phase == Phase::Complete;
-                failed |= task.status.phase == Phase::Failed;
+                let is_failure = has_failed(state, service, task);
+                completed |= task.status.phase == Phase::Complete && !is_failure;
+                failed |= is_failure;
             }
         }
         status.ready += u32::from(ready);
@@ -101,4 +103,25 @@ pub(crate) fn status_of(state: &State, key: &ServiceKey, service: &Service) -> S
         (status.failed, status.converged) = (0, !service.rollout.is_gated());
     }
     status
+}
+
+/// Whether clients expect a service to keep running, so that even a successful exit is a problem.
+#[must_use]
+pub fn is_server(state: &State, key: &ServiceKey, service: &Service) -> bool {
+    let spec = &service.spec;
+    let has_clients = !spec.ingress.is_empty() || !spec.ports.is_empty();
+    let has_check =
+        spec.container.healthcheck.as_ref().is_some_and(|check| check.test.first().is_none_or(|word| word != "NONE"));
+    (has_clients || has_check)
+        && !(service.is_sidecar() || spec.mode.is_job())
+        && state.stacks.get(&key.stack).is_some_and(|stack| !stack.spec.runs_once(&key.service))
+}
+
+/// Whether a task has ended by itself, and should not have.
+pub(crate) fn has_failed(state: &State, service: &Service, task: &Task) -> bool {
+    let has_completed = task.status.phase == Phase::Complete && task.desired == DesiredState::Running;
+    task.status.phase == Phase::Failed
+        || (has_completed
+            && state.controllers_support(PROTOCOL_0_4)
+            && (is_server(state, &task.service, service) || (service.is_canary(task) && !service.is_sidecar())))
 }
