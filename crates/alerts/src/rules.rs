@@ -6,6 +6,7 @@ mod data;
 mod gaps;
 mod hosts;
 mod paths;
+mod ports;
 mod releases;
 mod services;
 
@@ -17,7 +18,7 @@ use stack_planner::State;
 
 pub use self::hosts::{MAX_VOTERS, STEP_HINT, STEP_KEY, is_voting, public_part};
 pub use self::paths::broken_paths;
-pub use self::services::is_server;
+pub use self::ports::port_conflicts;
 use crate::one_line;
 
 const MAX_DETAILS: usize = 5;
@@ -111,6 +112,7 @@ pub fn find(state: &State, now: Timestamp) -> Vec<Finding> {
     let all = hosts::find(state)
         .into_iter()
         .chain(paths::find(state))
+        .chain(ports::find(state))
         .chain(services::find(state, now))
         .chain(data::find(state, now))
         .chain(copies::find(state));

@@ -7,6 +7,7 @@ use utoipa::ToSchema;
 
 use crate::id::NodeId;
 use crate::name::{ServiceKey, StackName};
+use crate::spec::Protocol;
 use crate::time::{Milliseconds, Timestamp};
 
 /// How long an OOM kill stays a problem.
@@ -315,6 +316,18 @@ pub struct BrokenPath {
     /// It does respond to packets far below the MTU.
     pub only_large_packets: bool,
 }
+
+/// A port of the routing mesh that a process or a container of a host has too.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
+pub struct PortConflict {
+    pub port: u16,
+    pub protocol: Protocol,
+    /// The mesh had it first, and keeps its traffic. Otherwise that listener does.
+    pub is_forwarded: bool,
+}
+
+/// The start of the keys of the problems that report a [`PortConflict`].
+pub const PORT_CONFLICT_KEY: &str = "port:";
 
 /// The memory of a host, as in `/proc/meminfo`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]

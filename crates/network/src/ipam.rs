@@ -256,6 +256,9 @@ impl State {
         let protocol = desired.bindings.first().map(|binding| binding.protocol).unwrap_or_default();
         let addresses: Vec<IpAddr> =
             desired.bindings.iter().map(|binding| ports::held_at(binding, 0).address).collect();
+        let is_free = |port: &u16| {
+            !desired.bindings.iter().any(|binding| ports::conflicts_with(&self.mesh, ports::held_at(binding, *port)))
+        };
         match desired.range {
             Some((first, last)) if first == last => {
                 for binding in &desired.bindings {
@@ -263,15 +266,17 @@ impl State {
                 }
                 Ok(first)
             }
-            Some((first, last)) => match self.reservations.hold_first(protocol, &addresses, first..=last)? {
-                Some(port) => Ok(port),
-                None => {
-                    let others = self.containers.values().map(|entry| &entry.record);
-                    Err(ports::range_taken(desired, (first, last), others).into())
+            Some((first, last)) => {
+                match self.reservations.hold_first(protocol, &addresses, (first..=last).filter(is_free))? {
+                    Some(port) => Ok(port),
+                    None => {
+                        let others = self.containers.values().map(|entry| &entry.record);
+                        Err(ports::range_taken(desired, (first, last), others).into())
+                    }
                 }
-            },
+            }
             None => {
-                let candidates = ports::candidates(rand::random());
+                let candidates = ports::candidates(rand::random()).filter(is_free);
                 let found = self.reservations.hold_first(protocol, &addresses, candidates)?;
                 found.ok_or_else(|| ReservationError::NoneFree { protocol }.into())
             }

@@ -27,6 +27,7 @@ mod records;
 mod request;
 mod reservation;
 mod ruleset;
+mod socket_tables;
 pub(crate) mod streams;
 mod templates;
 pub(crate) mod udp_flows;
@@ -40,7 +41,7 @@ pub(crate) use kernel::inside as in_namespace;
 pub use kernel::{Firewalls, KernelError, Rejection};
 pub use names::DEFAULT_NETWORK;
 pub use networks::{Adopted, Networks};
-pub use ports::PortError;
+pub use ports::{HostPort, PortError};
 pub use records::RecordError;
 pub use request::{
     Attachment, ContainerRecord, Endpoint, FurtherSubnet, GatewayMode, Ipv4Part, Ipv6Part, MacAddress, MacAddressError,
@@ -48,4 +49,5 @@ pub use request::{
     NetworkTemplate, Pool, PortBinding,
 };
 pub use reservation::ReservationError;
+pub use socket_tables::listening_sockets;
 pub use stack_oci::Protocol;

@@ -69,6 +69,8 @@ pub(super) struct State {
     /// The most recently allocated address, by subnet.
     pub(super) last: BTreeMap<IpNet, IpAddr>,
     pub(super) reservations: Reservations,
+    /// The ports that the routing mesh forwards to other hosts.
+    pub(super) mesh: BTreeSet<ports::HostPort>,
     warnings: Vec<String>,
 }
 
@@ -259,6 +261,9 @@ impl Networks {
             record.attachment.endpoints.is_empty(),
             state.containers.values().map(|entry| &entry.record),
         )?;
+        if !record.attachment.endpoints.is_empty() {
+            ports::check_mesh(&desired, &state.mesh)?;
+        }
         let held = state.hold_ports(desired).and_then(|ports| {
             record.attachment.ports = ports;
             self.records.put_container(&record).map_err(|source| AttachError::Record { id: id.to_owned(), source })

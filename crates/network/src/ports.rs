@@ -44,6 +44,8 @@ pub enum PortError {
     /// Another container has the port.
     #[error("Bind for {} failed: port is already allocated ({protocol}, by container {owner})", at(*address, *port))]
     Taken { port: u16, protocol: Protocol, address: IpAddr, owner: String },
+    #[error("Bind for {} failed: port is already allocated ({protocol}, by a service of the cluster)", at(*address, *port))]
+    InMesh { port: u16, protocol: Protocol, address: IpAddr },
     /// No port of a range is free.
     #[error("Bind for {}-{last} failed: all ports are allocated ({protocol}: {takers})", at(*address, *first))]
     RangeTaken {
@@ -217,6 +219,22 @@ pub fn check<'a>(
         }
     }
     Ok(())
+}
+
+/// Whether a port conflicts with one of these.
+#[must_use]
+pub fn conflicts_with(others: &BTreeSet<HostPort>, port: HostPort) -> bool {
+    let from_number = others.range(HostPort { address: Ipv4Addr::UNSPECIFIED.into(), ..port }..);
+    from_number.take_while(|other| other.port == port.port).any(|other| meet(*other, port))
+}
+
+/// Rejects a port whose traffic the routing mesh would take.
+pub fn check_mesh(desired: &[PortRequest], mesh: &BTreeSet<HostPort>) -> Result<(), PortError> {
+    let fixed = desired.iter().filter_map(|one| Some((one, one.range.filter(|(first, last)| first == last)?.0)));
+    let bindings = fixed.flat_map(|(one, port)| one.bindings.iter().map(move |binding| (binding, port)));
+    let mut ports = bindings.filter(|(binding, _)| !binding.shared).map(|(binding, port)| held_at(binding, port));
+    let taken = ports.find(|port| conflicts_with(mesh, *port));
+    taken.map_or(Ok(()), |HostPort { protocol, port, address }| Err(PortError::InMesh { port, protocol, address }))
 }
 
 /// The container whose port conflicts with this binding.

@@ -1,6 +1,6 @@
 //! Records on disk: one file for each network and container.
 //!
-//! Network and template records are fsynced, because they are needed to recreate networks after a reboot. The other
+//! Network and template records and port conflicts are fsynced, because they are needed after a reboot. The other
 //! records describe kernel state that a reboot clears, and only have to survive a restart of `stackd`. An incomplete
 //! file is moved aside with a warning.
 
@@ -12,6 +12,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::forwarding::InitialForwarding;
+use super::overlay::PortConflict;
 use super::request::{ContainerRecord, NetworkRecord, NetworkTemplate};
 use stack_faults::crash_point;
 
@@ -33,6 +34,7 @@ pub struct Records {
     templates: PathBuf,
     /// The host's forwarding state as found by the first daemon after boot.
     forwarding: PathBuf,
+    port_conflicts: PathBuf,
 }
 
 /// The records loaded at startup.
@@ -54,6 +56,7 @@ impl Records {
             containers: root.join("containers"),
             templates: root.join("templates"),
             forwarding: root.join("forwarding.json"),
+            port_conflicts: root.join("port-conflicts.json"),
         };
         for path in [&records.networks, &records.containers, &records.templates] {
             fs::create_dir_all(path).map_err(|source| RecordError { what: "make", path: path.clone(), source })?;
@@ -79,6 +82,17 @@ impl Records {
     /// Saves the forwarding state.
     pub fn put_forwarding(&self, found: &InitialForwarding) -> Result<(), RecordError> {
         write(&self.forwarding, found, Lifetime::UntilReboot)
+    }
+
+    /// The saved conflicts of the routing mesh. Empty if they are missing or corrupt.
+    #[must_use]
+    pub fn port_conflicts(&self) -> Vec<PortConflict> {
+        fs::read(&self.port_conflicts).ok().and_then(|text| serde_json::from_slice(&text).ok()).unwrap_or_default()
+    }
+
+    /// Saves who had each port first, because a reboot starts them in another order.
+    pub fn put_port_conflicts(&self, conflicts: &[PortConflict]) -> Result<(), RecordError> {
+        write(&self.port_conflicts, &conflicts, Lifetime::Persistent)
     }
 
     /// Saves a network's record. On failure, the old one is kept.

@@ -8,7 +8,8 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use stack_model::alert::{
-    Alert, AlertKind, AlertReceiver, AlertSettings, AlertStatus, BrokenPath, DiskUsage, Notification, Problem, Silence,
+    Alert, AlertKind, AlertReceiver, AlertSettings, AlertStatus, BrokenPath, DiskUsage, Notification, PortConflict,
+    Problem, Silence,
 };
 use stack_model::{Milliseconds, NodeId, TaskId, Timestamp};
 
@@ -94,6 +95,8 @@ pub struct Observations {
     /// Each with the node that has probed it.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub broken_paths: BTreeSet<(NodeId, BrokenPath)>,
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub port_conflicts: BTreeSet<(NodeId, PortConflict)>,
 }
 
 impl Observations {

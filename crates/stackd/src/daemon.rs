@@ -671,7 +671,7 @@ impl Daemon {
             self.configuration.state_directory.clone(),
         );
         self.member_tasks.spawn(self.member_tasks.token().run_until_cancelled_owned(access));
-        let resources = usage.report(Arc::clone(&session), ingress, paths);
+        let resources = usage.report(Arc::clone(&session), ingress, paths, self.engine.overlay().port_conflicts());
         self.member_tasks.spawn(self.member_tasks.token().run_until_cancelled_owned(resources));
         loaded.sharing().begin(&session);
         self.engine.images().share_with(Arc::new(loaded.sharing().clone()));

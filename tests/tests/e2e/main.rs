@@ -38,6 +38,7 @@ mod operations;
 mod output;
 mod paths;
 mod placement;
+mod port_conflicts;
 mod recovery;
 mod registry;
 mod releases;

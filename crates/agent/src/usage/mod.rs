@@ -24,9 +24,9 @@ use stack_api::tasks::usage::{HostUsage, TaskUsage};
 use stack_api::usage_history::{HostHistory, HostHistoryRequest, HostLoad, UsageTotals};
 use stack_engine::Engine;
 use stack_engine::container::{Container, ContainerState};
-use stack_model::alert::{BrokenPath, MemoryUsage, OOM_WINDOW};
+use stack_model::alert::{BrokenPath, MemoryUsage, OOM_WINDOW, PortConflict};
 use stack_model::{ServiceKey, TaskId};
-use stack_network::Firewalls;
+use stack_network::{Firewalls, overlay};
 use stack_proxy::protocol::RequestCounts;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -200,6 +200,7 @@ impl Usage {
         session: Arc<Session>,
         ingress: Ingress,
         mut paths: watch::Receiver<Option<BTreeSet<BrokenPath>>>,
+        mut conflicts: watch::Receiver<BTreeSet<overlay::PortConflict>>,
     ) {
         let firewalls = Firewalls::open().ok();
         ingress.until_known().await;
@@ -210,6 +211,9 @@ impl Usage {
             let failing_services = std::mem::take(&mut self.known().failing_services).into_iter().collect();
             let proxy_problem = ingress.problem().await;
             let broken_paths = paths.borrow_and_update().clone();
+            let convert =
+                |&overlay::PortConflict { protocol, port, is_forwarded }| PortConflict { port, protocol, is_forwarded };
+            let port_conflicts = conflicts.borrow_and_update().iter().map(convert).collect();
             let report = |node| ResourceReport {
                 node,
                 disk,
@@ -217,6 +221,7 @@ impl Usage {
                 blocking_chain,
                 broken_paths,
                 proxy_problem,
+                port_conflicts,
                 oom_kills,
                 failing_services,
             };
@@ -226,6 +231,7 @@ impl Usage {
             tokio::select! {
                 () = tokio::time::sleep(REPORT_INTERVAL) => {}
                 Ok(()) = paths.changed() => {}
+                Ok(()) = conflicts.changed() => {}
             }
         }
     }

@@ -56,6 +56,7 @@ pub async fn deploy(session: &Session, arguments: DeployArguments) -> Result<Exi
     let mut request = DeployRequest { prune: arguments.prune, ..asked.request };
     let name = request.spec.name.clone();
     let has_routes = request.spec.services.values().any(|service| !service.ingress.is_empty());
+    let has_ports = request.spec.services.values().any(|service| !service.ports.is_empty());
     let has_mounts = request.spec.services.values().any(|service| !service.container.mounts.is_empty());
     let choice = match (arguments.build, arguments.no_build) {
         (true, _) => Choice::All,
@@ -147,6 +148,9 @@ pub async fn deploy(session: &Session, arguments: DeployArguments) -> Result<Exi
         mounts.warn_of_late_conflicts(&client, name.as_str()).await;
         if has_routes || routes.had_routes() {
             routes.finish(&client, name.as_str(), timeout.left()).await?;
+        }
+        if has_ports {
+            super::status::warn_of_port_conflicts(&client, &name).await;
         }
         if has_mounts {
             warn_about_data(&client, Some(name.as_str())).await;

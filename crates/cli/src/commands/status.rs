@@ -9,6 +9,16 @@ use crate::lookup;
 use crate::output::{self, Format};
 use crate::request::{QUICK, Session};
 
+/// Only the hosts know their listeners, so these show after a release has begun.
+pub(super) async fn warn_of_port_conflicts(client: &stack_api::Client, stack: &stack_model::StackName) {
+    let view: Option<StatusView> = client.invoke(routes::STATUS, &[], QUICK).await.ok();
+    for problem in view.iter().flat_map(|view| &view.problems).map(|one| &one.problem) {
+        if problem.key.starts_with(stack_model::alert::PORT_CONFLICT_KEY) && problem.stack.as_ref() == Some(stack) {
+            output::warning(&format!("{}: {}", problem.summary, problem.details.join("; ")));
+        }
+    }
+}
+
 pub async fn run(session: &Session, arguments: &StatusArguments) -> Result<ExitCode, Failure> {
     let (sender, stale) = std::sync::mpsc::channel();
     let client = session.client()?.with_stale_reads(move |read| drop(sender.send(read.clone())));

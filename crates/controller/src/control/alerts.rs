@@ -140,6 +140,7 @@ impl Evaluation {
         let has_heartbeats = |node: &NodeId| last_heard.get(node).is_some_and(|at| at.elapsed() < SILENCE_TIMEOUT);
         Observations {
             broken_paths: rules::broken_paths(state, control.inner.store.time(), paths, has_heartbeats),
+            port_conflicts: rules::port_conflicts(state, |node| Some(&reported.get(node)?.port_conflicts)),
             full_disks: full_disks(state, &reported),
             low_memory: low_memory(state, &reported),
             blocking_chains: texts(state, &reported, &known.blocking_chains, |one| one.blocking_chain.as_ref()),

@@ -59,7 +59,7 @@ impl Engine {
             .map_err(|source| OpenError::Directory { path: volumes_root.clone(), source })?;
         let records = Records::open(config.root.join("containers"))?;
         let hierarchies = Arc::new(cgroup::detect(&config.cgroup_parent)?);
-        let overlay = Arc::new(Overlay::open(OverlayConfig::default())?);
+        let overlay = Arc::new(Overlay::open(OverlayConfig::default())?.beside(Arc::clone(&networks)));
         let names = Arc::new(NameServers::new(NameServersConfig::default(), Arc::new(Directory::new())));
         let events = Events::default();
         images.set_listener(Arc::new(events.clone()));

@@ -411,6 +411,11 @@ impl Nftables {
         Ok(found.len() == map.elements.len() && map.elements.iter().all(is_there))
     }
 
+    /// Whether the kernel's version of a map has a key.
+    pub fn has_key(&self, table: &Table, map: &Map, key: &Key) -> Result<bool, Error> {
+        Ok(self.elements(table, map)?.contains_key(&lowering::bytes_of(key)))
+    }
+
     fn elements(&self, table: &Table, map: &Map) -> Result<BTreeMap<Vec<u8>, ElementValue>, Error> {
         let request = of_table(GET_ELEMENT, flag::DUMP, table).with(set::NAME, text_bytes(map.name));
         Ok(self.0.list(&request, read_elements)?.into_iter().flatten().collect())

@@ -15,6 +15,7 @@ mod errors;
 mod kernel;
 mod names;
 mod overlay_networks;
+mod port_claims;
 mod relays;
 mod released;
 mod request;
@@ -28,6 +29,7 @@ pub use errors::{OverlayAttachError, OverlayFailure, OverlayFailures, OverlayOpe
 #[cfg(test)]
 pub(crate) use names::is_own as is_own_link;
 pub use overlay_networks::{Overlay, OverlayContainer, Reconciled};
+pub use port_claims::PortConflict;
 pub use request::{
     DEFAULT_PORT, Ingress, Neighbour, OVERHEAD_IPV4, OVERHEAD_IPV6, OverlayConfig, OverlayConfigError, OverlayEndpoint,
     OverlayError, OverlayErrorReason, OverlayNetwork, Overlays, VirtualService, link_address,

@@ -14,23 +14,25 @@ use ipnet::IpNet;
 use parking_lot::{Mutex, MutexGuard};
 use stack_netlink::Rtnetlink;
 use stack_netlink::nftables::Table;
+use tokio::sync::watch;
 
 use super::containers::{AttachedContainer, Containers, Tables};
 use super::difference::{Step, difference};
 use super::errors::{OverlayFailure, OverlayFailures, OverlayOpenError, OverlaySetError, with_causes};
 use super::kernel::{self, Links};
 use super::names;
+use super::port_claims::{PortClaims, PortConflict};
 use super::relays::Relays;
 use super::released::ReleasedAddresses;
 use super::request::{OverlayConfig, OverlayEndpoint, OverlayNetwork, Overlays};
 use super::rules::{host_table, udp_backends};
 use super::state::{KernelState, kernel_state, port_name};
-use crate::KernelError;
 use crate::encryption::Slot;
 use crate::kernel::{
     OwnLinks, Rules, close_firewalls, flush_stale_flows, flush_unreplied_flows, open_firewalls, open_in,
 };
 use crate::udp_flows::UdpBackends;
+use crate::{KernelError, Networks};
 
 /// How often to check for external changes. A check costs a few milliseconds.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -42,6 +44,9 @@ pub struct Overlay {
     /// The host's network namespace.
     pub(super) host: File,
     relays: Relays,
+    /// The local networks, whose containers compete for published ports.
+    local: Option<Arc<Networks>>,
+    port_conflicts: watch::Sender<BTreeSet<PortConflict>>,
     state: Mutex<State>,
     pub(super) tables: Tables,
     /// Held during any change that is not limited to one container.
@@ -62,6 +67,7 @@ pub(super) struct State {
 #[derive(Debug, Default)]
 struct Work {
     host_table: Option<HostTable>,
+    port_claims: PortClaims,
     /// The backends of published UDP ports. `None` if stale conntrack entries have not been checked yet.
     udp_backends: Option<UdpBackends>,
     /// The tasks on other hosts behind published ports.
@@ -119,7 +125,19 @@ impl Overlay {
         let host = File::open("/proc/thread-self/ns/net").map_err(OverlayOpenError::Namespace)?;
         let relays = Relays::new(host.try_clone().map_err(OverlayOpenError::Namespace)?);
         let (state, tables, work) = Default::default();
-        Ok(Self { config, host, relays, state, tables, work })
+        Ok(Self { config, host, relays, local: None, port_conflicts: watch::Sender::default(), state, tables, work })
+    }
+
+    /// Leaves a published port to a process of the host, or to a container of these networks, that has it first.
+    #[must_use]
+    pub fn beside(self, local: Arc<Networks>) -> Self {
+        Self { local: Some(local), ..self }
+    }
+
+    /// The published ports that have another listener on this host.
+    #[must_use]
+    pub fn port_conflicts(&self) -> watch::Receiver<BTreeSet<PortConflict>> {
+        self.port_conflicts.subscribe()
     }
 
     pub(super) fn lock(&self) -> MutexGuard<'_, State> {
@@ -240,6 +258,7 @@ impl Overlay {
             (state.wanted.clone().unwrap_or_default(), state.containers.since(began), state.adopted)
         };
         let possible = self.possible(&connection, &desired, &have, failures);
+        let possible = self.claim_ports(work, possible);
         let possible = self.arrange(work, possible, failures);
         let (ids, lost) = {
             let containers = &mut self.lock().containers;
@@ -378,6 +397,16 @@ impl Overlay {
         let mut possible = Overlays::clone(desired);
         possible.networks.retain(|name, _| !rejected.contains(name));
         Arc::new(possible)
+    }
+
+    fn claim_ports(&self, work: &mut Work, desired: Arc<Overlays>) -> Arc<Overlays> {
+        let Some(local) = &self.local else { return desired };
+        let claimed = work.port_claims.settle((&self.config, &self.host, local), desired);
+        let conflicts = work.port_claims.conflicts();
+        if *self.port_conflicts.borrow() != conflicts {
+            self.port_conflicts.send_replace(conflicts);
+        }
+        claimed
     }
 
     /// Starts and stops relays, and returns the networks with their relayed ports redirected to them.

@@ -19,6 +19,7 @@ use super::released::{self, ReleasedAddresses};
 use super::request::{Ingress, OverlayConfig, OverlayNetwork, Overlays, TUNNELS};
 use super::services::{STICKY_SLOTS, sticky_backend};
 use crate::encryption::Slot;
+use crate::ports::HostPort;
 use crate::udp_flows::UdpBackends;
 use stack_oci::Protocol;
 
@@ -75,6 +76,14 @@ pub fn host_table(config: &OverlayConfig, overlays: &Overlays, lost: &ReleasedAd
     let mut maps = maps(config, overlays, &networks, published);
     maps.extend(lost.sets(overlays.networks.keys()));
     Some(Table { name: config.table.clone(), maps, chains, ..Table::default() })
+}
+
+/// The name of the map and the key that forward a published port.
+pub(super) fn published_key(port: HostPort) -> (&'static str, Key) {
+    let mut key = vec![Part::Protocol(port.protocol.number()), Part::Port(port.port)];
+    let is_on_one_address = !port.address.is_unspecified();
+    key.extend(is_on_one_address.then(|| Part::from(port.address)));
+    (if is_on_one_address { PUBLISHED_AT } else { PUBLISHED }[AddressFamily::of(port.address) as usize], key)
 }
 
 /// The backends of the published UDP ports, matching the host's table.
