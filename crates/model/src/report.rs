@@ -66,7 +66,7 @@ pub struct TaskStatus {
     /// The task has refused one of its awaited ports for a minute.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub listen_timed_out: bool,
-    /// The targets of its published ports that have a listener, except on loopback. `None` if that is unknown.
+    /// The targets of its published ports, and the awaited ports of a canary, that have a listener, except on loopback. `None` if that is unknown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub listening_ports: Option<BTreeSet<Port>>,
     /// The full names of the volumes behind the task's relative mounts that a container on this host has written to.

@@ -1,10 +1,11 @@
-//! Holds back the first readiness of a task until it accepts connections on its awaited ports, in their protocols.
+//! Holds back the first readiness of a task until it accepts connections on its awaited ports, in their protocols. A canary
+//! must keep those listeners, because its promotion ends the tasks that work.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 use futures::future::join_all;
-use stack_model::ingress::BackendProtocol;
+use stack_model::ingress::{AwaitedPort, BackendProtocol};
 use stack_model::report::{LISTEN_TIMEOUT, Port};
 use stack_model::spec::Protocol;
 use stack_model::{Assignment, DesiredState, Health, Milliseconds, Report, TaskId, Timestamp};
@@ -20,6 +21,10 @@ const REQUEST_INTERVAL: Milliseconds = Milliseconds::from_seconds(2);
 const MAX_SILENCE: Milliseconds = Milliseconds::from_seconds(10);
 
 type Probe = (TaskId, SocketAddr, Option<BackendProtocol>);
+
+pub(super) const fn socket(awaited: &AwaitedPort) -> Port {
+    Port { number: awaited.port, protocol: if awaited.is_udp { Protocol::Udp } else { Protocol::Tcp } }
+}
 
 /// Pure. The addresses to probe: on the network that the proxy uses.
 pub(super) fn pending(want: &Assignment, have: &Observed, memory: &Memory) -> Vec<Probe> {
@@ -74,10 +79,14 @@ pub(super) fn require(
     let probes = awaiting.filter_map(|(task, assigned)| {
         let (status, memory) = (report.tasks.get_mut(task)?, memory.tasks.entry(*task).or_default());
         let bound = have.listening_ports.get(task).filter(|_| !memory.has_listened);
-        let unbound = assigned.awaited_ports.iter().filter(|awaited| awaited.is_udp).find(|awaited| {
-            bound.is_some_and(|bound| !bound.contains(&Port { number: awaited.port, protocol: Protocol::Udp }))
+        let awaited = || assigned.awaited_ports.iter().map(socket);
+        let unbound =
+            awaited().find(|port| port.protocol == Protocol::Udp && bound.is_some_and(|all| !all.contains(port)));
+        let lost = have.listening_ports.get(task).filter(|_| assigned.canary).and_then(|bound| {
+            memory.bound_ports.extend(awaited().filter(|port| bound.contains(port)));
+            awaited().find(|port| memory.bound_ports.contains(port) && !bound.contains(port))
         });
-        let fault = unbound.map(|awaited| (PortFault::Refused, awaited.port));
+        let fault = unbound.or(lost).map(|port| (PortFault::Refused, port.number));
         let fault = fault.or_else(|| have.port_faults.get(task).copied()).filter(|_| status.ready);
         let is_silent = matches!(fault, Some((PortFault::Silent, _)));
         memory.silent_since = is_silent.then(|| memory.silent_since.unwrap_or(now));
@@ -104,6 +113,7 @@ mod tests {
     use crate::reconcile::host::ObservedContainer;
     use crate::reconcile::pass::pass;
     use crate::reconcile::plan::PlanInputs;
+    use crate::reconcile::published_ports;
 
     #[test]
     fn a_task_times_out_on_a_faulty_port_and_is_probed_until_that_works() {
@@ -118,8 +128,31 @@ mod tests {
         is_ready_after(&[(100, refused, false), (155, silent, false), (164, silent, false), (165, silent, false)]);
     }
 
-    /// Each step has a time in seconds, the result of the probe, and whether the task has timed out.
-    fn is_ready_after(steps: &[(u64, Option<PortFault>, bool)]) {
+    #[test]
+    fn only_a_canary_must_keep_a_listener_that_its_host_has_seen() {
+        for is_canary in [true, false] {
+            let (task, want, mut have) = running(is_canary);
+            assert_eq!(published_ports::scans(&want, &have, Timestamp(0)).len(), usize::from(is_canary));
+            let (mut memory, none) = (Memory::default(), BTreeSet::new());
+            let steps =
+                [(0, false, true, false), (1, true, true, false), (9, false, false, false), (70, false, false, true)];
+            for (seconds, is_bound, is_ready, has_timed_out) in steps {
+                have.listening_ports = [(task, is_bound.then(|| Port::tcp(80)).into_iter().collect())].into();
+                let now = Timestamp(seconds * 1000);
+                let inputs = PlanInputs { memory: &memory, busy: &none, pulled: &none, start_not_before: None, now };
+                let decided = pass(&want, &have, inputs);
+                let status = &decided.report.tasks[&task];
+                assert_eq!(
+                    (status.ready, status.listen_timed_out),
+                    (is_ready || !is_canary, has_timed_out && is_canary)
+                );
+                memory = decided.memory;
+            }
+        }
+    }
+
+    /// A running task that awaits port 80.
+    fn running(is_canary: bool) -> (TaskId, Assignment, Observed) {
         let task = TaskId::from_bits(1);
         let want: Assignment = serde_json::from_value(serde_json::json!({
             "node": NodeId::from_bits(2),
@@ -131,6 +164,7 @@ mod tests {
                 "desired": "running",
                 "addresses": {"shop_default": ["10.0.0.2"]},
                 "awaited_ports": [{"port": 80}],
+                "canary": is_canary,
             }},
         }))
         .unwrap();
@@ -144,7 +178,12 @@ mod tests {
             was_stopped: false,
             volumes: Default::default(),
         };
-        let mut have = Observed { containers: [(task, container)].into(), ..Observed::default() };
+        (task, want, Observed { containers: [(task, container)].into(), ..Observed::default() })
+    }
+
+    /// Each step has a time in seconds, the result of the probe, and whether the task has timed out.
+    fn is_ready_after(steps: &[(u64, Option<PortFault>, bool)]) {
+        let (task, want, mut have) = running(false);
         let (mut memory, none) = (Memory::default(), BTreeSet::new());
         for (index, &(seconds, fault, has_timed_out)) in steps.iter().enumerate() {
             let refuses = index + 1 < steps.len();

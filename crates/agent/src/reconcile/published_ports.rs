@@ -1,4 +1,4 @@
-//! Reports on which targets of its published ports a task listens.
+//! Reports on which targets of its published ports a task listens, and on which awaited ports a canary does.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,6 +6,7 @@ use stack_model::report::{LISTEN_TIMEOUT, Port};
 use stack_model::{Assignment, Milliseconds, Report, TaskId, Timestamp};
 
 use super::host::{Host, Observed, ObservedState};
+use super::listeners;
 
 const MIN_INTERVAL: Milliseconds = Milliseconds(250);
 const MAX_INTERVAL: Milliseconds = Milliseconds::from_seconds(5);
@@ -29,7 +30,8 @@ pub(super) fn scans(want: &Assignment, have: &Observed, now: Timestamp) -> Vec<S
     let scans =
         want.tasks.iter().filter(|(_, assigned)| !assigned.addresses.is_empty()).filter_map(|(task, assigned)| {
             let ObservedState::Running { pid, since, .. } = have.containers.get(task)?.state else { return None };
-            let targets = assigned.spec.watched_ports().map(|(_, target)| target).collect();
+            let awaited = assigned.awaited_ports.iter().filter(|_| assigned.canary).map(listeners::socket);
+            let targets = assigned.spec.watched_ports().map(|(_, target)| target).chain(awaited).collect();
             Some(Scan { task: *task, pid, targets, age: now.since(since) })
         });
     scans.filter(|scan| !scan.targets.is_empty()).collect()

@@ -97,6 +97,9 @@ pub struct TaskMemory {
     /// It has accepted connections on its awaited ports, which are not probed again.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_listened: bool,
+    /// For a canary, the awaited ports that have had a listening socket.
+    #[serde(default, skip_serializing_if = "std::collections::BTreeSet::is_empty")]
+    pub bound_ports: std::collections::BTreeSet<stack_model::report::Port>,
     /// Since when only an awaited port keeps it from being ready.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub refuses_since: Option<Timestamp>,
