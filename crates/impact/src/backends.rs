@@ -1,7 +1,8 @@
 //! Pure. Which service gets the requests of a route, and its `forward_auth` checks, while routes move between services.
 
-use stack_model::ingress::IngressRoute;
-use stack_model::{ServiceKey, StackName};
+use stack_model::ingress::{IngressRoute, serving_route};
+use stack_model::{ServiceKey, StackName, StackSpec};
+use stack_planner::State;
 use stack_planner::ingress::{Ingress, RoutedService};
 
 /// The service of the stack that gets the requests of a route at present, and its upstream.
@@ -39,4 +40,40 @@ pub fn login<'a>(ingress: &'a Ingress, stack: &StackName, route: &IngressRoute) 
         Login { service, index, server, is_diverted: server != holder }
     });
     candidates.min_by_key(|login| (login.is_diverted, login.server == service))
+}
+
+/// Without a `port`, checks go to the first route of the login. Another of its ports, as for metrics, might admit everyone. Returns a
+/// login for which `spec` changes that port, with the old and the new one, unless a new version of it has moved its listener.
+pub fn moved_login_port<'a>(
+    state: &'a State,
+    spec: &StackSpec,
+    keeps_tasks: impl Fn(&ServiceKey) -> bool,
+) -> Option<(&'a ServiceKey, u16, u16)> {
+    fn routes_of(spec: &StackSpec) -> impl Iterator<Item = &IngressRoute> + Clone {
+        spec.services.values().flat_map(|service| &service.ingress)
+    }
+    let ingress = &state.ingress;
+    let foreign =
+        ingress.routes().filter(|(key, ..)| key.stack != spec.name).map(|(key, _, route)| (&key.stack, route));
+    routes_of(spec).map(|route| (&spec.name, route)).chain(foreign).find_map(|(stack, route)| {
+        let auth = route.options.forward_auth.as_ref().filter(|auth| auth.port.is_none())?;
+        let login = auth.key(stack).filter(|key| key.stack == spec.name)?;
+        let before_rename = || {
+            let present = serving_route(routes_of(&state.stacks.get(stack)?.spec), &route.host, &route.path)?;
+            ingress.authenticator(stack, present)
+        };
+        let (key, index) = ingress.authenticator(stack, route).or_else(before_rename)?;
+        let present = &ingress.services.get(key)?.routes;
+        let (old, upstream) = present.get(index).and_then(|first| Some((first.port?, first.upstream(key))))?;
+        let routes = spec.services.get(&login.service)?.ingress.iter().filter(|own| own.can_authenticate(auth));
+        let mut ports = routes.filter_map(|own| own.port);
+        let new = ports.next().filter(|new| *new != old)?;
+        let is_in_use = |(user, _, present): (&ServiceKey, _, &IngressRoute)| {
+            ingress.authenticator(&user.stack, present) == Some((key, index))
+        };
+        let is_other_listener = ports.any(|port| port == old)
+            || present.iter().any(|route| route.port == Some(new))
+            || (!state.alerts.refusing_upstreams.contains_key(&upstream) && keeps_tasks(&login));
+        (is_other_listener && ingress.routes().any(is_in_use)).then_some((key, old, new))
+    })
 }

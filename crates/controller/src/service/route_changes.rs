@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use stack_api::ErrorCode;
 use stack_certificates::x509;
-use stack_impact::backends::{Login, login};
+use stack_impact::backends::{Login, login, moved_login_port};
 use stack_impact::early_redirects::{premature, secure_targets};
 use stack_model::ingress::{ForwardAuth, IngressRoute, Tls, serving_route};
 use stack_model::{ServiceKey, ServiceName, StackName, StackSpec, TaskId, TaskSpec, Timestamp};
@@ -15,8 +15,8 @@ use super::Failure;
 use super::ingress_checks::routes_of;
 
 pub(super) fn check(state: &State, spec: &StackSpec, apply: impl FnOnce() -> Option<State>) -> Result<(), Failure> {
-    check_login_ports(state, spec)?;
     let after = LazyCell::new(apply);
+    check_login_ports(state, spec, |key| after.as_ref().is_some_and(|after| keeps_tasks(state, after, key)))?;
     check_change_of_kind(state, spec, |name| {
         let key = ServiceKey { stack: spec.name.clone(), service: name.clone() };
         after.as_ref().is_none_or(|after| keeps_tasks(state, after, &key))
@@ -110,32 +110,16 @@ fn old_login<'a>(state: &State, after: &'a State, spec: &StackSpec, route: &Ingr
     (server != key || is_replaced).then_some(server)
 }
 
-/// Without a `port`, checks go to the first route of the login. Another of its ports, as for metrics, might admit everyone.
-fn check_login_ports(state: &State, spec: &StackSpec) -> Result<(), Failure> {
-    let foreign =
-        state.ingress.routes().filter(|(key, ..)| key.stack != spec.name).map(|(key, _, route)| (&key.stack, route));
-    let moved = routes_of(spec).map(|route| (&spec.name, route)).chain(foreign).find_map(|(stack, route)| {
-        let auth = route.options.forward_auth.as_ref().filter(|auth| auth.port.is_none())?;
-        let login = auth.key(stack).filter(|key| key.stack == spec.name)?;
-        let before_rename = || {
-            let present = serving_route(routes_of(&state.stacks.get(stack)?.spec), &route.host, &route.path)?;
-            state.ingress.authenticator(stack, present)
-        };
-        let (key, index) = state.ingress.authenticator(stack, route).or_else(before_rename)?;
-        let old = state.ingress.services.get(key)?.routes.get(index)?.port?;
-        let routes = spec.services.get(&login.service)?.ingress.iter().filter(|own| own.can_authenticate(auth));
-        let mut ports = routes.filter_map(|own| own.port);
-        let new = ports.next().filter(|new| *new != old)?;
-        let is_in_use = |(user, _, present): (&ServiceKey, _, &IngressRoute)| {
-            state.ingress.authenticator(&user.stack, present) == Some((key, index))
-        };
-        (ports.any(|port| port == old) && state.ingress.routes().any(is_in_use)).then_some((key, old, new))
-    });
-    let Some((key, old, new)) = moved else { return Ok(()) };
+fn check_login_ports(
+    state: &State,
+    spec: &StackSpec,
+    keeps_tasks: impl Fn(&ServiceKey) -> bool,
+) -> Result<(), Failure> {
+    let Some((key, old, new)) = moved_login_port(state, spec, keeps_tasks) else { return Ok(()) };
     let message =
         format!("the `forward_auth` checks of `{key}` would move from port {old} to {new}, that of its first route");
     Err(Failure::new(ErrorCode::Conflict, message)
-        .with_hint(format!("list a route with port {old} first, or set `forward_auth.port`")))
+        .with_hint(format!("keep a route with port {old} as the first one; to move the checks, add one for {new} and set `forward_auth.port`")))
 }
 
 /// The tasks of a stack that get `forward_auth` checks, each with its port for them and that of the newest version.
