@@ -76,6 +76,9 @@ pub struct ReleaseView {
     pub waiting: Vec<String>,
     /// It cannot end until an operator resumes or promotes it.
     pub needs_operator: bool,
+    /// It replaced a version that a restored backup lacks, so only `--to` rolls back to an earlier release.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub follows_restore: bool,
 }
 
 /// `POST /v1/stacks/{stack}/rollout`.

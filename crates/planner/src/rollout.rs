@@ -531,7 +531,8 @@ fn stand_without_good_one<'a>(
     // Keep one task for now, preferring a reachable one, then a ready one, then the stable version, then the newest.
     let incumbent = active.iter().copied().enumerate().max_by_key(|(age, task)| {
         let reachable = !is_down(task);
-        let is_stable = service.rollout.stable().is_some_and(|stable| stable.task_spec == task.spec);
+        let is_stable = service.rollout.stable().is_some_and(|stable| stable.task_spec == task.spec)
+            || (service.lacks_fallback() && task.is_adopted());
         (reachable, reachable && task.status.ready, !task.held, is_stable, *age)
     });
     let Some((_, incumbent)) = incumbent else { return SlotState::Empty };

@@ -52,12 +52,15 @@ pub(super) fn find(state: &State, now: Timestamp) -> Vec<Finding> {
             // The tasks of a former version or service may be ready, and yet serve nothing.
             let is_explained = failure.as_ref().is_some_and(|found| found.problem.severity == Severity::Critical);
             if (!is_explained || subject.has_stand_in())
-                && let Some(outage) =
-                    subject.refused_route().or_else(|| subject.dead_port()).or_else(|| subject.only_excluded())
+                && let Some(outage) = subject
+                    .refused_route()
+                    .or_else(|| subject.dead_port())
+                    .or_else(|| subject.only_excluded())
+                    .or_else(|| subject.closed_route())
             {
                 return Some(subject.with_causes(outage));
             }
-            let failure = failure.or_else(|| subject.closed_route()).or_else(|| subject.missing_authenticator());
+            let failure = failure.or_else(|| subject.missing_authenticator());
             let failure = failure.or_else(|| subject.out_of_memory()).or_else(|| subject.blocked_update());
             let failure = failure.or_else(|| subject.forgotten_update()).or_else(|| subject.newer_than_backup());
             failure.or_else(|| subject.withheld_port()).or_else(|| subject.missing_listener())

@@ -264,7 +264,8 @@ fn failure_hint(stack: &str, status: &StackStatus) -> String {
     let restored = status.releases.last().and_then(|release| release.target);
     let is_target =
         |release: &ReleaseView| release.outcome == ReleaseOutcome::Succeeded && Some(release.revision) != restored;
-    let has_target = status.releases.iter().any(is_target);
+    let limit = status.releases.iter().rposition(|release| release.follows_restore);
+    let has_target = status.releases.iter().skip(limit.unwrap_or(0)).any(is_target);
     let is_failed = status.releases.last().is_some_and(|release| release.outcome == ReleaseOutcome::Failed);
     let back = if has_target && is_failed {
         format!("; `stack rollback {stack}` returns to the last successful release")

@@ -46,6 +46,7 @@ pub(super) fn views(state: &State, stack: &Stack) -> Vec<ReleaseView> {
         ReleaseView {
             revision: version.revision,
             kind: release.kind,
+            follows_restore: release.follows_restore,
             outcome: release.outcome,
             reason: release.reason.clone(),
             failed_service: release.failed_service.clone(),

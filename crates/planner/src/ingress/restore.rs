@@ -1,6 +1,6 @@
 //! Pure. After a restore, paths that were protected after the backup stay closed until their stack is deployed.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use stack_model::StackName;
@@ -10,7 +10,9 @@ use stack_model::release::ReleaseKind;
 use super::Ingress;
 use super::protection::is_protected;
 use crate::command::Command;
+use crate::renames::successors;
 use crate::state::State;
+use crate::volumes::groups::Member;
 use crate::volumes::reconciliation::is_same_spec;
 
 impl State {
@@ -51,32 +53,57 @@ impl Ingress {
     }
 }
 
-/// Runs after each entry. Opens the addresses of the stacks that were deployed or removed, which `confirmed` is one more of.
+/// Runs after each entry, before the routes follow it. Opens the addresses of the stacks that were deployed or removed, which
+/// `confirmed` is one more of. A new address of a stack with closed ones is closed too while it leads to old tasks.
 pub(crate) fn reopen(state: &mut State, confirmed: Option<StackName>) {
-    let has_work = |found: &&Arc<RestoredRoutes>| {
-        confirmed.is_some() || found.confirmed.iter().any(|stack| found.closed.contains_key(stack))
-    };
-    let Some(mut restored) = state.ingress.restored.as_ref().filter(has_work).cloned() else { return };
-    let found = Arc::make_mut(&mut restored);
+    let Some(present) = &state.ingress.restored else { return };
+    let has_work = |(stack, closed): (_, &BTreeSet<_>)| !closed.is_empty() || present.confirmed.contains(stack);
+    if confirmed.is_none() && !present.closed.iter().any(has_work) {
+        return;
+    }
+    let mut found = RestoredRoutes::clone(present);
     found.confirmed.extend(confirmed);
+    for (stack, closed) in found.closed.iter_mut().filter(|(_, closed)| !closed.is_empty()) {
+        let known = || state.ingress.of_stack(stack).flat_map(|(_, routed)| &routed.routes);
+        let routes = state.services_of(stack).flat_map(|(_, service)| &service.spec.ingress);
+        let new = routes.filter(|route| !known().any(|old| old.has_same_address(route) && old.port.is_some()));
+        let addresses = new.map(|route| format!("{}{}", route.host, route.path));
+        closed.extend(addresses.filter(|address| would_expose(state, stack, address) == Some(true)));
+    }
     for stack in &found.confirmed {
         let mut kept = found.closed.remove(stack).unwrap_or_default();
-        kept.retain(|address| found.is_compared && would_expose(state, stack, address));
+        // A later release may lead a route to those tasks.
+        let stays = || state.stacks.get(stack).is_some_and(|stack| !stack.removing);
+        let has_old_tasks = || stays() && state.services_of(stack).any(|member| runs_other_version(state, member));
+        kept.retain(|address| found.is_compared && would_expose(state, stack, address).unwrap_or_else(has_old_tasks));
         found.closed.extend((!kept.is_empty()).then(|| (stack.clone(), kept)));
     }
-    state.ingress.restored = Some(restored).filter(|restored| !restored.closed.is_empty());
+    if found != **present || found.closed.is_empty() {
+        state.ingress.restored = (!found.closed.is_empty()).then(|| Arc::new(found));
+    }
 }
 
 /// Whether an address has no access rule, and leads to tasks of another version. Those may rely on a rule that the backup lacks.
-fn would_expose(state: &State, stack: &StackName, address: &str) -> bool {
+/// `None` if it has no route, or while the former name of its service has such tasks.
+fn would_expose(state: &State, stack: &StackName, address: &str) -> Option<bool> {
     let (host, path) = address.split_at(address.find('/').unwrap_or(0));
     let services = || state.services_of(stack).filter(|(_, service)| !service.removing);
     let routes: Vec<_> = services().flat_map(|(_, service)| &service.spec.ingress).collect();
-    let open =
-        serving_route(routes.into_iter(), host, path).filter(|route| route.port.is_some() && !is_protected(route));
-    services().filter(|(_, one)| open.is_some_and(|route| one.spec.ingress.contains(route))).any(|(key, service)| {
-        state.tasks_of(key).any(|task| task.is_active() && !is_same_spec(&task.spec, &service.task_spec))
-    })
+    let route = serving_route(routes.into_iter(), host, path)?;
+    let owner = services().find(|(_, service)| service.spec.ingress.contains(route))?;
+    let is_open = route.port.is_some() && !is_protected(route);
+    let stands_in = |old: Member<'_>| {
+        runs_other_version(state, old) && successors(state, old.0, old.1).iter().any(|new| new.0 == owner.0)
+    };
+    let is_exposed = is_open && runs_other_version(state, owner);
+    let has_survived = state.tasks_of(owner.0).any(|task| task.is_active() && task.is_adopted());
+    (!is_open || is_exposed || has_survived || !state.services_of(stack).any(stands_in)).then_some(is_exposed)
+}
+
+fn runs_other_version(state: &State, (key, service): Member<'_>) -> bool {
+    state
+        .tasks_of(key)
+        .any(|task| task.is_active() && (service.removing || !is_same_spec(&task.spec, &service.task_spec)))
 }
 
 /// The stack for which a command states all routes.

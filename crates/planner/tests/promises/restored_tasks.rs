@@ -316,3 +316,14 @@ fn the_running_version_replaces_a_canary_after_a_restore_and_no_rollback_brings_
     settle(&mut cluster);
     assert_eq!(images(&cluster), ["web:2"; 4]);
 }
+
+#[test]
+fn a_failed_release_after_a_restore_keeps_the_old_task_instead_of_a_superseded_canary() {
+    let policy = Policy { starts_first: true, rolls_back: false };
+    let mut cluster = restored(policy);
+    for (reference, has_canary) in [("web:3", true), ("broken:4", false)] {
+        cluster.deploy(file("web", reference, (3, has_canary), policy));
+        settle(&mut cluster);
+    }
+    assert_eq!(images(&cluster), ["web:2"; 3]);
+}

@@ -569,6 +569,10 @@ fn a_site_does_not_answer_its_own_checks_while_its_login_takes_a_path() {
     assert!(code == 1 && output.contains("would move from port 81 to 82"), "{output}");
     let both = "sh -c \"httpd -p 82 -h /bin; httpd -f -p 81 -h /bin\"";
     deploy_ok(&cluster, &file(both, &[("/old", 81), ("/ui", 82)]));
+    for (command, path, port) in [(both, "/ui", 82), (server, "/ui", 82), (both, "/old", 83)] {
+        let (code, output) = deploy(&cluster, &file(command, &[(path, port)]));
+        assert!(code == 1 && output.contains(&format!("would move from port 81 to {port}")), "{output}");
+    }
     let (code, output) = deploy(&cluster, &file(server, &[("/ui/auth", 81), ("/ui", 82)]));
     assert!(code == 1 && output.contains("on port 82 instead of 81"), "{output}");
     let (code, output) = deploy(&cluster, &file("sh -c false", &[("/new", 81)]));
@@ -624,5 +628,45 @@ fn restored_routes_that_no_host_can_confirm_are_reported_until_a_deploy() {
     reports(true);
     deploy_ok(&cluster, &file);
     reports(false);
+    cluster.down();
+}
+
+#[test]
+fn no_new_name_leads_to_the_tasks_behind_a_route_that_a_restore_has_closed() {
+    let cluster = cluster(2, 1, &[]);
+    let deploy_keys = ON_NODE2.replacen('{', "{update_config: {order: start-first}, ", 1);
+    let file = |version, host: &str, rule: &str, rest| {
+        shop(version, &deploy_keys, &[&format!("{{host: {host}, port: 8080, tls: none, hold: 0s{rule}}}")], rest)
+    };
+    deploy_ok(&cluster, &file("public", "shop.test", "", ""));
+    let (backup, passphrase) = (cluster.file("backup.age", ""), cluster.file("passphrase", "correct horse"));
+    cluster.stack_ok(&["cluster", "backup", &backup, "--passphrase-file", &passphrase, "--images"]);
+    deploy_ok(&cluster, &file("private", "shop.test", ", allow: [192.0.2.1]", ""));
+    crate::inventory::rebuild(&cluster, "node1");
+    crate::commands::on_ok(&cluster, "node1", &["cluster", "restore", &backup, "--passphrase-file", &passphrase]);
+    let is_reported = |host: &str| {
+        cluster.wait("the problem", || {
+            let status = text(&cluster.stack(&["status"]));
+            (status.contains("critical") && status.contains("is closed at") && status.contains(host))
+                .then_some(())
+                .ok_or(status)
+        });
+    };
+    is_reported("shop.test/");
+    for (host, name) in [("new.test", "  web:"), ("shop.test", "  api:"), ("third.test", "  web:")] {
+        let broken = file("3", host, "", "    restart: 'no'").replace("exec httpd", "exit 1; httpd");
+        assert_eq!(deploy(&cluster, &broken.replace("  web:", name)).0, 4);
+        is_reported(host);
+        let page = curl(&cluster, "node2", &["-i", &format!("http://{host}/")]);
+        assert!(page.contains(" 503 "), "{host}: {page}");
+    }
+    assert!(
+        !deploy(&cluster, &file("3", "new.test", "", "    restart: 'no'").replace("exec httpd", "exit 1; httpd"))
+            .1
+            .contains("`stack rollback")
+    );
+    deploy_ok(&cluster, &file("4", "new.test", "", ""));
+    assert_eq!(curl(&cluster, "node2", &["http://new.test/"]), "4");
+    assert!(!text(&cluster.stack(&["status"])).contains("closed"));
     cluster.down();
 }
