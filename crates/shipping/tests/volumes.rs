@@ -345,6 +345,8 @@ proptest! {
     ) {
         let mut mount = Mount::new();
         let (mut shipped, mut written) = (BTreeMap::new(), BTreeMap::new());
+        // A client that returns to this content withdraws a change that had a conflict.
+        let mut accepted = BTreeMap::new();
         for (number, (action, path)) in steps.iter().enumerate() {
             match action {
                 0 | 1 => write(&mount.client, path, &format!("ship {number:02}")),
@@ -365,10 +367,13 @@ proptest! {
                         prop_assert!(mount.volume.is_written().unwrap());
                     }
                     let previous = std::mem::replace(&mut shipped, files(&mount.client));
+                    let is_named = |path: &String| conflicts.iter().any(|(at, _)| Path::new(path).starts_with(at));
                     for (path, text) in shipped.iter().filter(|(path, text)| previous.get(*path) != Some(text)) {
-                        let is_named = conflicts.iter().any(|(at, _)| Path::new(path).starts_with(at));
-                        prop_assert!(is_named || after.get(path) == Some(text), "{} is stale", path);
+                        let is_withdrawn = accepted.get(path) == Some(text);
+                        prop_assert!(is_named(path) || is_withdrawn || after.get(path) == Some(text), "{} is stale", path);
                     }
+                    accepted.retain(|path, _| is_named(path));
+                    accepted.extend(shipped.clone().into_iter().filter(|(path, _)| !is_named(path)));
                     if !container_writes {
                         mount.assert_mirrors_the_client();
                     }
