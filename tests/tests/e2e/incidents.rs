@@ -597,3 +597,25 @@ fn a_server_that_exits_with_0_fails_its_release() {
     }
     cluster.down();
 }
+
+#[test]
+fn a_secret_update_says_that_an_atomic_release_has_undone_it() {
+    let cluster = cluster(1, 1, &[]);
+    let secret = |verb: &str, script: &str| cluster.stack(&["secret", verb, "script", &cluster.file("script", script)]);
+    let file = |keys: &str| {
+        let web = format!("{{image: 'busybox:test', command: [sh, /run/secrets/script], secrets: [script], {keys}}}");
+        cluster
+            .file("app.yml", &format!("name: shop\nservices: {{web: {web}}}\nsecrets: {{script: {{external: true}}}}"))
+    };
+    secret("create", "exec sleep 9999");
+    cluster.stack_ok(&["deploy", &file("stop_grace_period: 0s"), "--stable", "0s"]);
+    cluster.stack_ok(&[
+        "deploy",
+        &file("stop_grace_period: 0s, x-stack-canary: 1, init: true"),
+        "--atomic",
+        "--detach",
+    ]);
+    let output = text(&secret("update", "exit 1"));
+    assert!(output.contains("the rollback of shop has restored the earlier content of secret script"), "{output}");
+    cluster.down();
+}

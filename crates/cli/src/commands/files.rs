@@ -130,6 +130,11 @@ async fn wait_for_users(
             let outcome = wait_for(client, stack, Goal::release(revision), timeouts).await;
             if outcome.is_ok() {
                 Unconfirmed::default().warn_after_change(client, stack, |_| true).await;
+            } else if is_rolled_back(client, stack, revision).await {
+                output::data_warning(&format!(
+                    "the rollback of {stack} has restored the earlier content of {kind} {}, with any passwords that were revoked",
+                    file.name
+                ));
             }
             outcome
         } else if release.outcome != ReleaseOutcome::Succeeded {
@@ -148,6 +153,12 @@ async fn wait_for_users(
         }
     }
     last_failure.map_or(Ok(()), Err)
+}
+
+async fn is_rolled_back(client: &Client, stack: &str, revision: u64) -> bool {
+    let versions: Vec<VersionView> = client.invoke(routes::STACK_HISTORY, &[stack], QUICK).await.unwrap_or_default();
+    let mut releases = versions.iter().filter_map(|version| version.release.as_ref());
+    releases.any(|one| one.revision == revision && one.atomic && one.outcome == ReleaseOutcome::RolledBack)
 }
 
 fn read(path: &Path, kind: FileKind) -> Result<Content, Failure> {
