@@ -584,7 +584,8 @@ fn a_server_that_exits_with_0_fails_its_release() {
         let output = cluster.stack(&["deploy", &cluster.file("app.yml", &file), "--stable", "1s"]);
         (output.status.code(), text(&output))
     };
-    let server = "ports: ['8080:8080']";
+    // Without a health check, a task may be ready for a moment before it exits, which ends its predecessor.
+    let server = "ports: ['8080:8080'], healthcheck: {test: 'sleep 0.3', interval: 500ms}";
     assert_eq!(deploy("'true'", server).0, Some(4), "a first deploy");
     assert_eq!(deploy("httpd, -f, -p, '8080'", server).0, Some(0));
     let tasks = || Vec::from_iter(cluster.wait_ready("shop/web", 2).iter().map(|task| task["id"].clone()));
@@ -593,7 +594,7 @@ fn a_server_that_exits_with_0_fails_its_release() {
     for keys in [server, "x-stack-canary: 1"] {
         let (code, output) = deploy("httpd, -p, '8080'", keys);
         assert!(code == Some(4) && output.contains("exit code 0"), "{output}");
-        assert_eq!(tasks(), before);
+        assert_eq!(tasks(), before, "{keys}: {output}");
     }
     cluster.down();
 }
