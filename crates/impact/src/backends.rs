@@ -1,6 +1,7 @@
 //! Pure. Which service gets the requests of a route, and its `forward_auth` checks, while routes move between services.
 
 use stack_model::ingress::{IngressRoute, serving_route};
+use stack_model::release::ReleaseOutcome;
 use stack_model::{ServiceKey, StackName, StackSpec};
 use stack_planner::State;
 use stack_planner::ingress::{Ingress, RoutedService};
@@ -75,5 +76,25 @@ pub fn moved_login_port<'a>(
             || present.iter().any(|route| route.port == Some(new))
             || (!state.alerts.refusing_upstreams.contains_key(&upstream) && keeps_tasks(&login));
         (is_other_listener && ingress.routes().any(is_in_use)).then_some((key, old, new))
+    })
+}
+
+/// A login of another stack that gets its first checks by `spec`, and whose first port an abort or an automatic rollback would change.
+#[must_use]
+pub fn unsettled_login<'a>(state: &'a State, spec: &StackSpec) -> Option<&'a ServiceKey> {
+    let ingress = &state.ingress;
+    spec.services.values().flat_map(|service| &service.ingress).find_map(|route| {
+        let auth = route.options.forward_auth.as_ref().filter(|auth| auth.port.is_none())?;
+        let found @ (key, _) = ingress.authenticator(&spec.name, route).filter(|(key, _)| key.stack != spec.name)?;
+        let stack = state.stacks.get(&key.stack)?;
+        let good = stack.versions.iter().rfind(|version| {
+            version.release.as_ref().is_some_and(|release| release.outcome == ReleaseOutcome::Succeeded)
+        })?;
+        let port = |spec: &StackSpec| {
+            spec.services.get(&key.service)?.ingress.iter().find(|own| own.can_authenticate(auth))?.port
+        };
+        let is_in_use =
+            || ingress.routes().any(|(user, _, one)| ingress.authenticator(&user.stack, one) == Some(found));
+        (port(good.spec.as_deref()?)? != port(&stack.spec)? && !is_in_use()).then_some(key)
     })
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use stack_api::ErrorCode;
 use stack_certificates::x509;
-use stack_impact::backends::{Login, login, moved_login_port};
+use stack_impact::backends::{Login, login, moved_login_port, unsettled_login};
 use stack_impact::early_redirects::{premature, secure_targets};
 use stack_model::ingress::{ForwardAuth, IngressRoute, Tls, serving_route};
 use stack_model::{ServiceKey, ServiceName, StackName, StackSpec, TaskId, TaskSpec, Timestamp};
@@ -115,6 +115,12 @@ fn check_login_ports(
     spec: &StackSpec,
     keeps_tasks: impl Fn(&ServiceKey) -> bool,
 ) -> Result<(), Failure> {
+    if let Some(key) = unsettled_login(state, spec) {
+        let message = format!(
+            "the last release of `{key}` has not succeeded, and its rollback would move the checks to another port"
+        );
+        return Err(Failure::new(ErrorCode::Conflict, message).with_hint("set `forward_auth.port`"));
+    }
     let Some((key, old, new)) = moved_login_port(state, spec, keeps_tasks) else { return Ok(()) };
     let message =
         format!("the `forward_auth` checks of `{key}` would move from port {old} to {new}, that of its first route");

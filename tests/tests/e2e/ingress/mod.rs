@@ -670,3 +670,37 @@ fn no_new_name_leads_to_the_tasks_behind_a_route_that_a_restore_has_closed() {
     assert!(!text(&cluster.stack(&["status"])).contains("closed"));
     cluster.down();
 }
+
+#[test]
+fn a_site_names_the_port_of_a_login_that_an_abort_could_change() {
+    let cluster = cluster(1, 1, &[]);
+    let login = |port: u16, rest: &str| {
+        shop("1", "{}", &[&format!("{{host: sso.test, port: {port}, tls: none}}")], rest)
+            .replace("name: shop", "name: sso")
+    };
+    let site = |port: &str| {
+        let route =
+            format!("{{host: shop.test, port: 8080, tls: none, forward_auth: {{service: sso/web, path: /{port}}}}}");
+        shop("1", "{}", &[&route], "")
+    };
+    cluster.stack_ok(&["deploy", &cluster.file("sso.yml", &login(9090, "")), "--detach", "--stable", "0s"]);
+    cluster.wait("the first release", || {
+        let history = cluster.json(&["history", "sso"]).to_string();
+        history.contains("succeeded").then_some(()).ok_or(history)
+    });
+    assert_eq!(
+        deploy(
+            &cluster,
+            &login(
+                8080,
+                "  broken: {image: 'busybox:test', command: ['false'], deploy: {mode: replicated-job}, restart: 'no'}"
+            )
+        )
+        .0,
+        4
+    );
+    let (code, output) = deploy(&cluster, &site(""));
+    assert!(code == 1 && output.contains("set `forward_auth.port`"), "{output}");
+    deploy_ok(&cluster, &site(", port: 8080"));
+    cluster.down();
+}
