@@ -69,13 +69,10 @@ pub fn moved_login_port<'a>(
         let routes = spec.services.get(&login.service)?.ingress.iter().filter(|own| own.can_authenticate(auth));
         let mut ports = routes.filter_map(|own| own.port);
         let new = ports.next().filter(|new| *new != old)?;
-        let is_in_use = |(user, _, present): (&ServiceKey, _, &IngressRoute)| {
-            ingress.authenticator(&user.stack, present) == Some((key, index))
-        };
         let is_other_listener = ports.any(|port| port == old)
             || present.iter().any(|route| route.port == Some(new))
             || (!state.alerts.refusing_upstreams.contains_key(&upstream) && keeps_tasks(&login));
-        (is_other_listener && ingress.routes().any(is_in_use)).then_some((key, old, new))
+        (is_other_listener && gets_checks(ingress, (key, index))).then_some((key, old, new))
     })
 }
 
@@ -93,8 +90,11 @@ pub fn unsettled_login<'a>(state: &'a State, spec: &StackSpec) -> Option<&'a Ser
         let port = |spec: &StackSpec| {
             spec.services.get(&key.service)?.ingress.iter().find(|own| own.can_authenticate(auth))?.port
         };
-        let is_in_use =
-            || ingress.routes().any(|(user, _, one)| ingress.authenticator(&user.stack, one) == Some(found));
-        (port(good.spec.as_deref()?)? != port(&stack.spec)? && !is_in_use()).then_some(key)
+        (port(good.spec.as_deref()?)? != port(&stack.spec)? && !gets_checks(ingress, found)).then_some(key)
     })
+}
+
+/// Whether any route sends its `forward_auth` checks to this route of a login.
+fn gets_checks(ingress: &Ingress, login: (&ServiceKey, usize)) -> bool {
+    ingress.routes().any(|(user, _, route)| ingress.authenticator(&user.stack, route) == Some(login))
 }

@@ -1,5 +1,5 @@
 //! Conflicts between the routing mesh and the listeners of this host. NAT takes the traffic of a port without binding it, and only a
-//! host with a task reserves it. So whoever has a port first keeps its traffic, and the conflict is reported.
+//! host with a task reserves it. So the first user of a port keeps its traffic, and the conflict is reported.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;

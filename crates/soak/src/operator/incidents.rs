@@ -315,8 +315,8 @@ impl OnCall<'_> {
             self.eventually("12-rollback", &format!("serves {last}"))?;
             self.must(&format!("tasks_in {backed_up} >before"))?;
             self.release(Version::Canary, false, false)?;
-            self.execute("stack scale $(server)=9 --detach")?;
-            self.check("12-superseded", &format!("sleep 3; ! tasks_in {backed_up} | grep -vxFf before"))?;
+            self.check("12-superseded", "! stack scale $(server)=9 --detach")?;
+            self.check("12-superseded", &format!("! tasks_in {backed_up} | grep -vxFf before"))?;
         }
         self.release(Version::Good, false, false)?;
         if is_stale {
