@@ -33,6 +33,8 @@ fn short(package: &str) -> &str {
 
 /// Crates that contain only logic and do no I/O.
 const PURE: &[&str] = &["oci", "units", "model", "stackfile", "planner", "leader", "impact", "dockerfile"];
+/// Crates that all but the pure ones may use.
+const FOUNDATIONS: &[&str] = &["faults", "spawn"];
 /// Dependencies that would give a pure crate side effects.
 const EFFECTS: &[&str] = &["tokio", "reqwest", "nix", "libc", "rand", "hyper", "axum", "openraft", "redb"];
 
@@ -58,7 +60,8 @@ fn crates_depend_only_on_what_the_architecture_allows() {
         for dependency in package["dependencies"].as_array().expect("dependencies") {
             let used = short(dependency["name"].as_str().expect("a name"));
             let in_production = dependency["kind"].is_null();
-            if in_production && dependency["path"].is_string() && !allowed_here.contains(used) {
+            let is_allowed = allowed_here.contains(used) || FOUNDATIONS.contains(&used) && !PURE.contains(&name);
+            if in_production && dependency["path"].is_string() && !is_allowed {
                 wrong.push(format!("{name} may not depend on {used}"));
             }
             if in_production && PURE.contains(&name) && EFFECTS.contains(&used) {

@@ -96,7 +96,7 @@ pub async fn open_stream(sealed: ByteStream, key: Key) -> io::Result<ByteStream>
         failure.lock().unwrap_or_else(PoisonError::into_inner).take().unwrap_or_else(|| io::Error::other(error))
     };
     let ((opened, is_open), (sender, mut chunks)) = (oneshot::channel(), mpsc::channel(2));
-    tokio::task::spawn_blocking(move || {
+    stack_spawn::spawn_blocking(move || {
         let mut plain = match decrypt(reader, &key) {
             Ok(plain) => plain,
             Err(error) => return drop(opened.send(Err(cause(error)))),

@@ -162,7 +162,7 @@ impl Cache {
     /// The newest result for a key.
     pub async fn find(&self, key: &Digest) -> Result<Option<Stored>, BuildError> {
         let (cache, key) = (self.clone(), key.clone());
-        tokio::task::spawn_blocking(move || cache.lookup(&key)).await.map_err(|_| BuildError::Interrupted)?
+        stack_spawn::spawn_blocking(move || cache.lookup(&key)).await.map_err(|_| BuildError::Interrupted)?
     }
 
     fn lookup(&self, key: &Digest) -> Result<Option<Stored>, BuildError> {
@@ -192,7 +192,7 @@ impl Cache {
         }
         let (images, hold, id) = (self.images.clone(), self.name(key, key), key.clone());
         let work = move || Ok(Stored { image: make(&images, &hold.pin)?, hold, id });
-        tokio::task::spawn_blocking(work).await.map_err(|_| BuildError::Interrupted)?
+        stack_spawn::spawn_blocking(work).await.map_err(|_| BuildError::Interrupted)?
     }
 
     /// Schedules a write of new results to disk. Build steps do not wait for it.
@@ -201,10 +201,10 @@ impl Cache {
             return;
         }
         let cache = self.clone();
-        tokio::spawn(async move {
+        stack_spawn::spawn(async move {
             tokio::time::sleep(FLUSH_DELAY).await;
             cache.shared.settles.store(false, Ordering::Release);
-            let write = tokio::task::spawn_blocking(move || cache.images.write_steps());
+            let write = stack_spawn::spawn_blocking(move || cache.images.write_steps());
             if let Ok(Err(error)) = write.await {
                 let error = stack_faults::full_text(&error);
                 tracing::warn!(error, "could not persist build step results");
@@ -261,7 +261,7 @@ impl Cache {
             drop(used);
             Ok::<_, BuildError>(pruned)
         };
-        let pruned = tokio::task::spawn_blocking(remove).await.map_err(|_| BuildError::Interrupted)??;
+        let pruned = stack_spawn::spawn_blocking(remove).await.map_err(|_| BuildError::Interrupted)??;
         if !pruned.names.is_empty() {
             self.images.collect().await?;
         }

@@ -138,7 +138,7 @@ impl Client for Sent {
                 }
                 Ok(context)
             };
-            tokio::task::spawn_blocking(exclude).await.map_err(|_| BuildError::Interrupted)?
+            stack_spawn::spawn_blocking(exclude).await.map_err(|_| BuildError::Interrupted)?
         })
     }
 

@@ -27,7 +27,7 @@ impl Container {
         let engine = engine.clone();
         // Create the container in a separate task, so that cancelling the build cannot leave it half-created. If the
         // receiver was dropped, the container is removed.
-        tokio::spawn(async move {
+        stack_spawn::spawn(async move {
             let made = engine.create(None, config).await;
             let _ = sender.send(made.map(|id| Self { engine, id, removed: false }));
         });
@@ -36,14 +36,14 @@ impl Container {
 
     pub async fn start(&self) -> Result<(), BuildError> {
         let (engine, id) = (self.engine.clone(), self.id.clone());
-        Ok(tokio::spawn(async move { engine.start(&id).await }).await.map_err(|_| BuildError::Interrupted)??)
+        Ok(stack_spawn::spawn(async move { engine.start(&id).await }).await.map_err(|_| BuildError::Interrupted)??)
     }
 
     pub async fn remove(mut self) {
         self.removed = true;
         let (engine, id) = (self.engine.clone(), self.id.clone());
         // A panic in the task is already logged.
-        let _ = tokio::spawn(async move { remove(&engine, &id).await }).await;
+        let _ = stack_spawn::spawn(async move { remove(&engine, &id).await }).await;
     }
 }
 

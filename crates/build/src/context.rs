@@ -79,7 +79,7 @@ impl Context {
     ) -> Result<Self, BuildError> {
         let context = Self::empty(parent)?;
         let (writer, mut reader) = channel();
-        let unpack = tokio::task::spawn_blocking(move || {
+        let unpack = stack_spawn::spawn_blocking(move || {
             let root = context.root()?;
             let plain = decoder(&mut reader).map_err(|error| BuildError::Context(error.into()))?;
             let into = Extraction { owner: Some((0, 0)), devices: true, ..Extraction::default() };

@@ -31,7 +31,7 @@ use crate::step::Source;
 pub async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, BuildError> + Send + 'static,
 ) -> Result<T, BuildError> {
-    tokio::task::spawn_blocking(work).await.map_err(|_| BuildError::Interrupted)?
+    stack_spawn::spawn_blocking(work).await.map_err(|_| BuildError::Interrupted)?
 }
 
 /// Mounts an image's file system in the given mode. Blocking.
@@ -225,7 +225,7 @@ pub async fn duplicate(job: &Job, place: &StepFiles, path: &str, line: u32) -> R
         let packed = packer.tree(found.as_fd(), NAME.as_bytes()).and_then(|()| packer.finish());
         packed.map(drop).map_err(|error| stack_faults::full_text(&error))
     });
-    let write = tokio::task::spawn_blocking(move || {
+    let write = stack_spawn::spawn_blocking(move || {
         let mut reader = reader;
         let into = Extraction { devices: true, ..Extraction::default() };
         Files::new(root.as_fd()).extract(&mut reader, "/", limits, into).map_err(|error| unpack_problem(&error))?;

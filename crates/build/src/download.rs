@@ -26,7 +26,7 @@ pub async fn fetch(job: &Job, download: &Download, line: u32) -> Result<Context,
         .map_err(BuildError::io("write the downloaded file"))?;
     if let Some(expected) = &download.checksum {
         let checked = path.clone();
-        let actual = tokio::task::spawn_blocking(move || digest(&checked)).await;
+        let actual = stack_spawn::spawn_blocking(move || digest(&checked)).await;
         let actual =
             actual.map_err(|_| BuildError::Interrupted)?.map_err(BuildError::io("read the downloaded file"))?;
         if actual != *expected {

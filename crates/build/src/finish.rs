@@ -32,7 +32,7 @@ pub async fn finish(
     let mut steps = match caches.inline || caches.is_written {
         true => {
             let job = Arc::clone(job);
-            tokio::task::spawn_blocking(move || job.known_steps()).await.map_err(|_| BuildError::Interrupted)?
+            stack_spawn::spawn_blocking(move || job.known_steps()).await.map_err(|_| BuildError::Interrupted)?
         }
         false => Steps::new(),
     };
@@ -122,7 +122,7 @@ async fn one(
         };
         Ok(PlatformImage { platform, image, hold: Arc::new(hold) })
     };
-    tokio::task::spawn_blocking(work).await.map_err(|_| BuildError::Interrupted)?
+    stack_spawn::spawn_blocking(work).await.map_err(|_| BuildError::Interrupted)?
 }
 
 /// The configuration of an image with these layers.

@@ -372,7 +372,7 @@ impl Builder {
     /// Records a result as a regular image and tags it.
     pub async fn publish(&self, built: &Built, names: &[Reference]) -> Result<Image, BuildError> {
         let (images, pin, names) = (self.engine.images().clone(), built.hold.pin.clone(), names.to_vec());
-        let publish = tokio::task::spawn_blocking(move || images.publish_step(&pin, &names)).await;
+        let publish = stack_spawn::spawn_blocking(move || images.publish_step(&pin, &names)).await;
         Ok(publish.map_err(|_| BuildError::Interrupted)??)
     }
 

@@ -109,7 +109,7 @@ impl Received {
     ) -> Result<T, ReceiveError> {
         self.builder.clean().await;
         let (store, (writer, mut reader)) = (self.store.clone(), channel());
-        let work = tokio::task::spawn_blocking(move || {
+        let work = stack_spawn::spawn_blocking(move || {
             let outcome = work(store, &mut reader);
             // Drain the input, because the client reads the response only after sending everything.
             let _ = io::copy(&mut reader, &mut io::sink());
@@ -147,7 +147,7 @@ impl Received {
         let (store, contexts, context) = (self.store.clone(), self.builder.contexts(), context.clone());
         let kept = CachedContexts { directory: self.builder.kept(), name: Digest::of(name.as_bytes()), boot: boot() };
         let limits = self.builder.limits.unpacking(&self.builder.directory);
-        tokio::task::spawn_blocking(move || store.make(&contexts, &kept, &context, limits))
+        stack_spawn::spawn_blocking(move || store.make(&contexts, &kept, &context, limits))
             .await
             .map_err(|_| ReceiveError::Interrupted)?
     }
@@ -156,7 +156,7 @@ impl Received {
     pub async fn collect(&self) {
         let directory = self.store.0.clone();
         let work = move || collect(&directory, MAX_BYTES, SystemTime::now());
-        match tokio::task::spawn_blocking(work).await {
+        match stack_spawn::spawn_blocking(work).await {
             Ok(Ok(0)) | Err(_) => {}
             Ok(Ok(bytes)) => tracing::info!(bytes, "removed unused build files"),
             Ok(Err(error)) => {

@@ -58,7 +58,7 @@ impl Builder {
             file.rewind()?;
             Ok((file, entry.is_some()))
         };
-        let looked = tokio::task::spawn_blocking(look).await.map_err(|_| BuildError::Interrupted)?;
+        let looked = stack_spawn::spawn_blocking(look).await.map_err(|_| BuildError::Interrupted)?;
         let (file, is_archive) = looked.map_err(BuildError::io("read the build context"))?;
         if is_archive { self.receive(tokio::fs::File::from_std(file)).await } else { Ok(context) }
     }

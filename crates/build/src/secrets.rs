@@ -73,7 +73,7 @@ impl Private {
         let listener = UnixListener::bind(&path)?;
         set_access(&path, access)?;
         let (client, id) = (Arc::clone(client), id.to_owned());
-        self.agents.push(AbortOnDropHandle::new(tokio::spawn(async move {
+        self.agents.push(AbortOnDropHandle::new(stack_spawn::spawn(async move {
             let mut connections = tokio::task::JoinSet::new();
             while let Ok((mut local, _)) = listener.accept().await {
                 let (client, id) = (Arc::clone(&client), id.clone());

@@ -282,7 +282,7 @@ impl Client for Remote {
             let (ours, theirs) = tokio::io::duplex(64 << 10);
             let (mut from_step, mut to_step) = tokio::io::split(ours);
             let (sender, receiver) = tokio::sync::mpsc::channel(8);
-            tokio::spawn(async move {
+            stack_spawn::spawn(async move {
                 let mut piece = vec![0; 32 << 10];
                 while let Ok(count @ 1..) = from_step.read(&mut piece).await {
                     let data = piece.get(..count).unwrap_or_default().to_vec();
@@ -297,7 +297,7 @@ impl Client for Remote {
                 .map_err(|_| BuildError::Client { problem: format!("`{id}` is not a valid SSH agent id") })?;
             request.metadata_mut().insert("buildkit.ssh.id", name);
             let mut client = SshClient::new(self.session.channel.clone());
-            tokio::spawn(async move {
+            stack_spawn::spawn(async move {
                 // The client sends its response only after the build step has sent its first agent request.
                 let mut responses = match client.forward_agent(request).await {
                     Ok(responses) => responses.into_inner(),

@@ -133,7 +133,7 @@ pub async fn write(session: &Session, store: &str, digest: &Digest, mut from: Fi
     let (sender, receiver) = mpsc::channel(QUEUE_CAPACITY);
     let (reference, expected) = (format!("stack-{}", digest.hex()), digest.to_string());
     let first = WriteRequest { action: Action::Stat as i32, reference, total, expected, ..WriteRequest::default() };
-    let send = tokio::task::spawn_blocking(move || {
+    let send = stack_spawn::spawn_blocking(move || {
         // If the client ends the call early, it either already has the blob or is returning an error.
         if sender.blocking_send(first.clone()).is_err() {
             return Ok(());

@@ -205,7 +205,7 @@ impl Control for Service {
         let reader = StreamReader::new(Box::pin(received.map_err(std::io::Error::other)));
         let (ours, theirs) = tokio::io::duplex(BUFFER);
         let shared = Arc::clone(&self.0);
-        tokio::spawn(async move { shared.sessions.attend(announced, tokio::io::join(reader, ours)).await });
+        stack_spawn::spawn(async move { shared.sessions.attend(announced, tokio::io::join(reader, ours)).await });
         let sent = ReaderStream::with_capacity(theirs, BUFFER);
         let sent =
             sent.map_ok(|data| BytesMessage { data: data.to_vec() }).map_err(|error| Status::from_error(error.into()));

@@ -130,7 +130,7 @@ impl Buildkit {
         let running = shared.jobs.open(&format!("{:032x}", rand::random::<u128>()), &session, requests);
         let running = running.map_err(with_progress)?;
         let job = Arc::clone(&running.job);
-        let emit = tokio::spawn(async move {
+        let emit = stack_spawn::spawn(async move {
             while let Some(message) = job.next().await {
                 if messages.send(message.encode_to_vec()).await.is_err() {
                     job.reader_closed();

@@ -57,7 +57,7 @@ impl Outcome {
         });
         let (store, images) = (builder.engine().images().clone(), images.collect::<Vec<_>>());
         let annotations = options.index_annotations.clone();
-        let bundle = tokio::task::spawn_blocking(move || store.annotated_bundle(&images, &annotations)).await;
+        let bundle = stack_spawn::spawn_blocking(move || store.annotated_bundle(&images, &annotations)).await;
         Ok(bundle.map_err(|_| BuildError::Interrupted)??)
     }
 

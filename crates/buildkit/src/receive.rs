@@ -119,7 +119,7 @@ pub async fn receive(
     let root = File::open(to).map_err(|source| BuildError::Io { action: "open the build context", source })?;
     let (packets, mut waiting) = mpsc::channel(PACKETS);
     let size = Arc::clone(size);
-    let writing = tokio::task::spawn_blocking(move || {
+    let writing = stack_spawn::spawn_blocking(move || {
         let mut receiver = Receiver { room, ..Receiver::new(root.into(), requests, size) };
         while let Some(packet) = waiting.blocking_recv() {
             if receiver.take(packet)? {

@@ -62,7 +62,7 @@ pub async fn file(
     let (sender, receiver) = mpsc::channel(QUEUE_CAPACITY);
     let mut client = FileClient::new(session.channel.clone());
     let writing =
-        tokio::task::spawn_blocking(move || write(io::BufWriter::with_capacity(CHUNK_SIZE, FileWriter(sender))));
+        stack_spawn::spawn_blocking(move || write(io::BufWriter::with_capacity(CHUNK_SIZE, FileWriter(sender))));
     let sending = async {
         let mut responses = client.diff_copy(request(ReceiverStream::new(receiver), output)).await?.into_inner();
         // The client closes the stream once it has written the file.

@@ -87,7 +87,7 @@ impl FileList {
     pub fn contents(&self, missing: BTreeSet<Digest>) -> io::Result<impl Stream<Item = io::Result<Vec<u8>>> + use<>> {
         let (root, lines) = (self.root.clone(), self.lines()?);
         let (pieces, mut receiver) = mpsc::channel(QUEUED_CHUNKS);
-        tokio::task::spawn_blocking(move || {
+        stack_spawn::spawn_blocking(move || {
             if let Err(error) = send(&root, lines, missing, &pieces) {
                 // Ignore the send error: the request may already have ended.
                 let _ = pieces.blocking_send(Err(error));

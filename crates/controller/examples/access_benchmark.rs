@@ -14,12 +14,13 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 use stack_api::token::AccessToken;
 use stack_api::{Client, routes};
-use stack_controller::{FirstHost, Tuning, bootstrap};
+use stack_controller::{FirstHost, bootstrap};
 use stack_model::access::{Grant, Proof, Right, Role, UserKind};
 use stack_model::node::PROTOCOL;
 use stack_model::{Digest, NodeDescription};
 use stack_planner::Command;
 use stack_planner::access::AccessChange;
+use stack_store::Tuning;
 use tokio_util::sync::CancellationToken;
 
 use self::support::{free_address, start, wait_until};
@@ -57,7 +58,7 @@ async fn main() {
         let started = Instant::now();
         for _ in 0..CHECKS {
             let (state, proof) = (store.state(), Proof::Token { digest: black_box(&token).digest() });
-            let principal = state.access.directory.authenticate(&proof, stack_controller::store::now()).unwrap();
+            let principal = state.access.directory.authenticate(&proof, stack_store::now()).unwrap();
             assert!(black_box(principal).may(Right::View, Some("shop-eu")));
         }
         let (request, check) = (times[REQUESTS / 2], started.elapsed() / CHECKS);

@@ -10,9 +10,11 @@ mod support;
 
 use std::time::{Duration, Instant};
 
-use stack_controller::{FirstHost, JoinTarget, Store, Tuning, bootstrap, join_cluster};
+use stack_controller::{FirstHost, bootstrap, join_cluster};
+use stack_identity::JoinTarget;
 use stack_model::NodeDescription;
 use stack_planner::Command;
+use stack_store::{Store, Tuning};
 use tempfile::TempDir;
 use tokio_util::sync::CancellationToken;
 
@@ -24,7 +26,7 @@ async fn measure(store: &Store, clients: usize, span: Duration) {
     let tasks: Vec<_> = (0..clients)
         .map(|client| {
             let store = store.clone();
-            tokio::spawn(async move {
+            stack_spawn::spawn(async move {
                 let mut times = Vec::new();
                 while started.elapsed() < span {
                     // As large as a small service's spec.

@@ -8,24 +8,24 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use rand::Rng as _;
+use stack_identity::authority::{self, CertificateAuthority, IssueError, Subject};
+use stack_identity::join::{Candidate, JoinError, JoinTarget, join};
+use stack_identity::mesh::Mesh;
+use stack_identity::{Credentials, CredentialsError, JoinToken, NodeIdentity, renewal};
 use stack_model::address_pools::AddressPools;
 use stack_model::{NodeDescription, NodeId, NodeRole};
 use stack_planner::{ClusterIdentity, Command, Secret};
+use stack_store::raft::renewed::SalvageError;
+use stack_store::raft::types::Member;
+use stack_store::tuning::Tuning;
+use stack_store::{Clock, OpenStoreError, ProposeError, Store, StoreConfig};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 use crate::control::Control;
 use crate::http;
-use crate::identity::authority::{self, CertificateAuthority, IssueError, Subject};
-use crate::identity::join::{Candidate, JoinError, JoinTarget, join};
-use crate::identity::{Credentials, CredentialsError, JoinToken, NodeIdentity, renewal};
-use crate::mesh::Mesh;
 use crate::metrics::Metrics;
-use crate::raft::renewed::SalvageError;
-use crate::raft::types::Member;
 use crate::service::{ImageResolver, ServiceLayer, image_updates};
-use crate::store::{self, Clock, OpenStoreError, ProposeError, Store, StoreConfig};
-use crate::tuning::Tuning;
 
 /// How often a controller checks whether its own certificate has expired. The check is repeated because the replicated
 /// state may arrive late, and the host may have been suspended.
@@ -98,7 +98,7 @@ impl Controller {
             return Err(StartError::NotAController { node: identity.node });
         };
         let mesh = Mesh::new(&config.credentials)?;
-        let directory = store::directory_of(&config.state_directory, raft_id);
+        let directory = stack_store::directory_of(&config.state_directory, raft_id);
         let store_config = StoreConfig {
             directory: directory.clone(),
             raft_id,
@@ -111,7 +111,7 @@ impl Controller {
         stay_certified(&store, &config.credentials, &config.state_directory);
         let metrics = Arc::new(Metrics::default());
         let stop = CancellationToken::new();
-        tokio::spawn({
+        stack_spawn::spawn({
             let (store, credentials, stop) = (store.clone(), config.credentials, stop.clone());
             async move {
                 while tokio::time::timeout(CERTIFICATE_CHECK_INTERVAL, stop.cancelled()).await.is_err() {
@@ -122,7 +122,7 @@ impl Controller {
         let (control, reports) = Control::new(store.clone(), &directory, Arc::clone(&metrics));
         let service = ServiceLayer::new(store.clone(), config.resolver, control.clone());
         let task = control.start(reports, image_updates::step(service.clone()), stop.clone());
-        tokio::spawn(stop.clone().run_until_cancelled_owned(service.write_audit_log()));
+        stack_spawn::spawn(stop.clone().run_until_cancelled_owned(service.write_audit_log()));
         let router = http::router(&service);
         Ok(Self { store, service, router, metrics, stop, control: Mutex::new(Some(task)) })
     }
@@ -304,8 +304,8 @@ pub(crate) async fn add_first(
         raft_id: identity.raft_id,
     };
     let mesh = Mesh::new(&Credentials::new(identity.clone())?)?;
-    let directory = store::directory_of(state_directory, raft_id);
-    let (address, clock, tuning) = (Some(host.address), Arc::new(store::now), tuning.clone());
+    let directory = stack_store::directory_of(state_directory, raft_id);
+    let (address, clock, tuning) = (Some(host.address), Arc::new(stack_store::now), tuning.clone());
     let store = Store::open(StoreConfig { directory, raft_id, node, address, clock, tuning }, mesh).await?;
     let written = async {
         if let Some(initialize) = &initialize {
@@ -369,9 +369,6 @@ pub fn remove_leftovers(state_directory: &Path) -> io::Result<()> {
     }
     Ok(())
 }
-
-/// The maximum time to wait for a leadership transfer before stopping anyway.
-pub(crate) const HANDOVER_TIMEOUT: Duration = Duration::from_millis(800);
 
 #[cfg(test)]
 mod tests {

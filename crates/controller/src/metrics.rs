@@ -14,8 +14,7 @@ use stack_impact::backups;
 use stack_model::{Readiness, Timestamp};
 use stack_planner::State;
 use stack_planner::volumes::standby;
-
-use crate::store::Store;
+use stack_store::Store;
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct ReadinessLabel {

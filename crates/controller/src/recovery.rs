@@ -5,20 +5,20 @@ use std::path::Path;
 
 use rand::Rng as _;
 use stack_api::recovery::ClusterBackup;
+use stack_identity::authority::CertificateAuthority;
+use stack_identity::join::{self, Candidate, JoinError, JoinTarget, join};
+use stack_identity::{Credentials, CredentialsError, JoinToken, NodeIdentity};
 use stack_model::FORMAT;
 use stack_planner::State;
 use stack_planner::apply::recovery::recover_without_controllers;
+use stack_store::raft::renewed::SalvageError;
+use stack_store::raft::types::{Member, RaftId};
+use stack_store::tuning::Tuning;
+use stack_store::{Store, stopped};
 
 use crate::controller::{
     BootstrapError, FirstHost, JoinClusterError, add_first, first_identity, prepare, remove_leftovers,
 };
-use crate::identity::authority::CertificateAuthority;
-use crate::identity::join::{self, Candidate, JoinError, JoinTarget, join};
-use crate::identity::{Credentials, CredentialsError, JoinToken, NodeIdentity};
-use crate::raft::renewed::SalvageError;
-use crate::raft::types::{Member, RaftId};
-use crate::store::{self, Store, stopped};
-use crate::tuning::Tuning;
 
 /// Why recovery as the only controller failed.
 #[derive(Debug, thiserror::Error)]
@@ -47,12 +47,12 @@ pub async fn recover_alone(
         return Err(RecoverError::Empty);
     }
     let raft_id: RaftId = rand::rng().random_range(1..u64::MAX);
-    recover_without_controllers(&mut state, store::now(), Some((identity.node, raft_id)));
+    recover_without_controllers(&mut state, stack_store::now(), Some((identity.node, raft_id)));
     let member = Member { node: identity.node, address };
     stopped::write(state_directory, raft_id, member, &state).await?;
     let renewed = NodeIdentity { raft_id: Some(raft_id), controllers: vec![address], ..identity.clone() };
     renewed.save(state_directory)?;
-    if let Err(error) = std::fs::remove_dir_all(store::directory_of(state_directory, previous)) {
+    if let Err(error) = std::fs::remove_dir_all(stack_store::directory_of(state_directory, previous)) {
         tracing::warn!(error = stack_api::error::full_text(&error), "could not remove the previous raft log");
     }
     Ok(renewed)
@@ -78,7 +78,7 @@ pub async fn document(store: &Store) -> Result<ClusterBackup, DocumentError> {
     let release = state.nodes.get(&store.node()).map(|node| node.description.version.clone()).unwrap_or_default();
     let created_at = store.time();
     let write = move || serde_json::value::to_raw_value(&*state);
-    let state = tokio::task::spawn_blocking(write).await.map_err(|_| DocumentError::Interrupted)??;
+    let state = stack_spawn::spawn_blocking(write).await.map_err(|_| DocumentError::Interrupted)??;
     Ok(ClusterBackup { format: FORMAT, release, created_at, cluster_id, state })
 }
 
@@ -119,7 +119,7 @@ pub async fn restore(
     let mut identity = first_identity(&ca, cluster.cluster_id, host.address, tuning)?;
     identity.certificate.push_str(&stack_planner::access::ca::chain(&state));
     identity.ca_certificate = stack_planner::access::ca::trusted(&state);
-    recover_without_controllers(&mut state, store::now(), None);
+    recover_without_controllers(&mut state, stack_store::now(), None);
     state.restored_at = Some(state.time);
     let member = Member { node: identity.node, address: host.address };
     let raft_id = identity.raft_id.unwrap_or_default();
@@ -149,7 +149,7 @@ pub async fn join_again(
     identity.save(state_directory)?;
     Candidate::forget(state_directory);
     if let Some(raft_id) = previous.raft_id.filter(|raft_id| identity.raft_id != Some(*raft_id))
-        && let Err(error) = std::fs::remove_dir_all(store::directory_of(state_directory, raft_id))
+        && let Err(error) = std::fs::remove_dir_all(stack_store::directory_of(state_directory, raft_id))
     {
         tracing::warn!(error = stack_api::error::full_text(&error), "could not remove the previous raft log");
     }

@@ -467,13 +467,13 @@ impl Engine {
             }
         };
         // A panic has already been logged.
-        let _ = tokio::task::spawn_blocking(work).await;
+        let _ = stack_spawn::spawn_blocking(work).await;
     }
 
     async fn save(&self, record: &Record) -> Result<(), crate::container::RecordError> {
         let (records, record) = (self.inner.launcher.records.clone(), record.clone());
         let path = records.directory(&record.id);
-        tokio::task::spawn_blocking(move || records.save(&record)).await.unwrap_or_else(|error| {
+        stack_spawn::spawn_blocking(move || records.save(&record)).await.unwrap_or_else(|error| {
             Err(crate::container::RecordError::Disk { what: "write", path, source: io::Error::other(error) })
         })
     }
@@ -487,7 +487,7 @@ impl Engine {
         let (engine, id) = (self.clone(), id.clone());
         let task = {
             let id = id.clone();
-            tokio::spawn(async move { engine.start_now(&id, false).await })
+            stack_spawn::spawn(async move { engine.start_now(&id, false).await })
         };
         task.await.unwrap_or_else(|error| {
             Err(StartError::Shim { id, what: "complete the start", source: io::Error::other(error) })
@@ -584,7 +584,7 @@ impl Engine {
             self.isolation().relabel(slot, record)?;
             self.image_mounts().mount_for_start(record)?;
             let (launcher, record) = (self.inner.launcher.clone(), record.clone());
-            tokio::task::spawn_blocking(move || launcher.prepare(&record, joined, users)).await.map_err(|error| {
+            stack_spawn::spawn_blocking(move || launcher.prepare(&record, joined, users)).await.map_err(|error| {
                 StartError::Shim { id: id.clone(), what: "prepare the start", source: io::Error::other(error) }
             })??
         };

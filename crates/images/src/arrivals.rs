@@ -169,7 +169,7 @@ impl Reader {
             piece.truncate(count);
             Ok::<_, io::Error>(Bytes::from(piece))
         };
-        let piece = tokio::task::spawn_blocking(read).await.map_err(io::Error::other)??;
+        let piece = stack_spawn::spawn_blocking(read).await.map_err(io::Error::other)??;
         self.at += piece.len() as u64;
         Ok(piece)
     }

@@ -59,7 +59,7 @@ impl ImageStore {
     /// Fails if the records or directories cannot be read.
     pub async fn check(&self) -> Result<Checked, PullError> {
         let inner = Arc::clone(&self.inner);
-        tokio::task::spawn_blocking(move || inner.check()).await.map_err(|_| PullError::Interrupted)?
+        stack_spawn::spawn_blocking(move || inner.check()).await.map_err(|_| PullError::Interrupted)?
     }
 
     /// Runs the check, replaces corrupt or missing objects, and removes unreferenced ones. Objects that cannot be

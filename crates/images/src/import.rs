@@ -66,7 +66,7 @@ impl ImageStore {
         check(&changes)?;
         let (writer, mut blocking) = channel();
         let inner = Arc::clone(&self.inner);
-        let work = tokio::task::spawn_blocking(move || {
+        let work = stack_spawn::spawn_blocking(move || {
             inner.import(&mut blocking, name, &changes).map_err(LoadError::detect_disk_full)
         });
         let image = finish(pump(reader, writer).await, work.await)?;

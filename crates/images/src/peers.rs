@@ -345,7 +345,7 @@ impl ImageStore {
             };
             let (writer, reader) = channel();
             let (inner, blob, arrival) = (Arc::clone(&self.inner), blob.clone(), Arc::clone(&arrival));
-            let store = tokio::task::spawn_blocking(move || inner.store_layer(reader, &blob, None, Some(&arrival)));
+            let store = stack_spawn::spawn_blocking(move || inner.store_layer(reader, &blob, None, Some(&arrival)));
             let received = receive(peers.as_ref(), &peer, &requested, (&mut 0, bytes), &writer, &|_| ()).await;
             match &received {
                 Ok(_) => writer.finish().await,
@@ -396,7 +396,7 @@ impl ImageStore {
                 Err(error) => Err(error.into()),
             }
         };
-        let file = tokio::task::spawn_blocking(look).await.map_err(|_| PullError::Interrupted)??;
+        let file = stack_spawn::spawn_blocking(look).await.map_err(|_| PullError::Interrupted)??;
         let Some(mut file) = file else { return Ok(None) };
         io::Seek::seek(&mut file, io::SeekFrom::Start(from)).map_err(|source| ContentError::Io {
             action: "read",

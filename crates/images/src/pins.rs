@@ -36,7 +36,7 @@ impl ImageStore {
     pub async fn collect(&self) -> Result<u64, RemoveError> {
         let inner = Arc::clone(&self.inner);
         let work = move || inner.collect().map_err(RemoveError::Free);
-        tokio::task::spawn_blocking(work).await.map_err(|_| RemoveError::Interrupted)?
+        stack_spawn::spawn_blocking(work).await.map_err(|_| RemoveError::Interrupted)?
     }
 
     /// The size of a blob in bytes, if it is stored.

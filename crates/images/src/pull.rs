@@ -366,7 +366,7 @@ impl ImageStore {
             tracing::info!(name = names.first(), digest = %image.digest, bytes = image.size_bytes, "image pulled");
             Ok(image)
         };
-        tokio::task::spawn_blocking(commit).await.map_err(|_| PullError::Interrupted)?
+        stack_spawn::spawn_blocking(commit).await.map_err(|_| PullError::Interrupted)?
     }
 
     /// Records the requested name if the image is already stored.
@@ -393,7 +393,7 @@ impl ImageStore {
             }
             Ok(Some(inner.assemble(&records, &record)?))
         };
-        tokio::task::spawn_blocking(note).await.map_err(|_| PullError::Interrupted)?
+        stack_spawn::spawn_blocking(note).await.map_err(|_| PullError::Interrupted)?
     }
 
     pub(super) async fn fetch_layer(
@@ -420,7 +420,7 @@ impl ImageStore {
                 let mut content = inner.blobs.open_blob(&blob)?;
                 Ok::<_, PullError>(inner.layers.publish(inner.layers.unpack(&mut content, &diff_id)?)?)
             };
-            tokio::task::spawn_blocking(unpack).await.map_err(|_| PullError::Interrupted)??;
+            stack_spawn::spawn_blocking(unpack).await.map_err(|_| PullError::Interrupted)??;
         } else {
             let mut held = Some(held);
             let mut passed = Passed::default();
@@ -460,7 +460,7 @@ impl ImageStore {
         let arrival = arrival.clone();
         let guard = held.take();
         // Move the lock into the blocking task, so that it is held until the task ends even if this future is dropped.
-        let store = tokio::task::spawn_blocking(move || {
+        let store = stack_spawn::spawn_blocking(move || {
             let outcome = inner.store_layer(reader, &blob, diff_id.as_ref(), arrival.as_deref());
             (outcome, guard)
         });

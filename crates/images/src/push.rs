@@ -113,7 +113,7 @@ impl ImageStore {
     ) -> Result<Vec<Pushed>, PushError> {
         let (store, name) = (self.clone(), reference.clone());
         // Hold the lease so that the content is not removed during the push.
-        let (works, records, _lease) = tokio::task::spawn_blocking(move || store.to_push(&name, all))
+        let (works, records, _lease) = stack_spawn::spawn_blocking(move || store.to_push(&name, all))
             .await
             .map_err(|_| PushError::Interrupted)??;
         let session = Session::to_registry(&self.inner.registries, reference, credentials);

@@ -368,7 +368,7 @@ impl ImageStore {
             inner.emit_untagged(&before, &names);
             Ok(names)
         };
-        tokio::task::spawn_blocking(work).await.map_err(|_| RemoveError::Interrupted)?
+        stack_spawn::spawn_blocking(work).await.map_err(|_| RemoveError::Interrupted)?
     }
 
     /// Removes all names of the image selected by name, digest or id prefix. If a tag is given and the image has
@@ -427,7 +427,7 @@ impl ImageStore {
             let freed_bytes = inner.collect().map_err(RemoveError::Free)?;
             Ok(Removed { untagged: names, deleted: images, freed_bytes })
         };
-        tokio::task::spawn_blocking(work).await.map_err(|_| RemoveError::Interrupted)?
+        stack_spawn::spawn_blocking(work).await.map_err(|_| RemoveError::Interrupted)?
     }
 }
 

@@ -102,7 +102,7 @@ async fn asked(from: [File; 2], question: &[u8], processor: impl Fn() -> Duratio
     let (wall, processor) = (began.elapsed().as_secs_f64(), (processor() - before).as_secs_f64());
     stop.store(true, Ordering::Relaxed);
     for client in clients {
-        tokio::task::spawn_blocking(move || client.join().unwrap()).await.unwrap();
+        stack_spawn::spawn_blocking(move || client.join().unwrap()).await.unwrap();
     }
     (count, wall, processor)
 }
@@ -193,7 +193,7 @@ fn main() {
         }
         plain_resolver().await;
         let question = question("web.", RecordType::A);
-        let (middle, worst) = tokio::task::spawn_blocking(move || {
+        let (middle, worst) = stack_spawn::spawn_blocking(move || {
             let netns = namespaces.remove(0);
             std::thread::spawn(move || alone(&netns, &question)).join().unwrap()
         })

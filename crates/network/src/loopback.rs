@@ -164,14 +164,14 @@ fn start(at: At, backends: Backends) -> io::Result<Relay> {
             listener.set_nonblocking(true)?;
             let port = listener.local_addr()?.port();
             let listener = tokio::net::TcpListener::from_std(listener)?;
-            (port, tokio::spawn(accept(listener, backends.subscribe())).abort_handle())
+            (port, stack_spawn::spawn(accept(listener, backends.subscribe())).abort_handle())
         }
         Protocol::Udp => {
             let socket = UdpSocket::bind(own)?;
             socket.set_nonblocking(true)?;
             let port = socket.local_addr()?.port();
             let socket = Arc::new(tokio::net::UdpSocket::from_std(socket)?);
-            (port, tokio::spawn(receive(socket, backends.subscribe())).abort_handle())
+            (port, stack_spawn::spawn(receive(socket, backends.subscribe())).abort_handle())
         }
         Protocol::Sctp => return Err(io::Error::from(io::ErrorKind::Unsupported)),
     };
@@ -192,7 +192,7 @@ async fn accept(listener: tokio::net::TcpListener, backends: watch::Receiver<Bac
             }
         };
         let backends = backends.clone();
-        tokio::spawn(async move {
+        stack_spawn::spawn(async move {
             if let Err(error) = relay_connection(client, backends).await {
                 tracing::debug!(%error, "loopback relay connection ended");
             }

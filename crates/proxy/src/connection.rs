@@ -166,8 +166,8 @@ async fn accept(
         });
         match tls {
             _ if is_over_limit => {}
-            Some(config) => drop(tokio::spawn(serve_tls(stream, client, config))),
-            None => drop(tokio::spawn(serve(Box::new(stream), client))),
+            Some(config) => drop(stack_spawn::spawn(serve_tls(stream, client, config))),
+            None => drop(stack_spawn::spawn(serve(Box::new(stream), client))),
         }
         // Lets other workers take their share of a burst.
         tokio::task::yield_now().await;
@@ -178,8 +178,8 @@ async fn serve_tls(stream: TcpStream, client: Arc<Client>, config: &Arc<ServerCo
     let limit = client.shared.table.load().timeouts.first_request;
     // A new task frees the state of the handshake.
     match timeout(limit, tls::accept(stream, client.shared, config)).await.ok()?? {
-        Session::Http(stream) => tokio::spawn(serve(stream, client)),
-        Session::Tcp(relay) => tokio::spawn(relay.run(client)),
+        Session::Http(stream) => stack_spawn::spawn(serve(stream, client)),
+        Session::Tcp(relay) => stack_spawn::spawn(relay.run(client)),
     };
     Some(())
 }

@@ -61,7 +61,7 @@ pub fn serve(
         loop {
             tokio::select! {
                 accepted = listener.accept() => match accepted {
-                    Ok((stream, _)) => drop(tokio::spawn(respond(stream, Arc::clone(&control)))),
+                    Ok((stream, _)) => drop(stack_spawn::spawn(respond(stream, Arc::clone(&control)))),
                     // No file descriptor is free.
                     Err(_) => tokio::time::sleep(TICK).await,
                 },

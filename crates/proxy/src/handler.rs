@@ -267,7 +267,7 @@ async fn forward(
     }
     if response.status() == StatusCode::SWITCHING_PROTOCOLS {
         let upgrade = upgrade.ok_or(Rejection(StatusCode::BAD_GATEWAY, "the task switched protocols unasked"))?;
-        tokio::spawn(relay(
+        stack_spawn::spawn(relay(
             upgrade,
             hyper::upgrade::on(&mut response),
             Arc::clone(&exchange.client),

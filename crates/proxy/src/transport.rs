@@ -122,14 +122,14 @@ impl Transport {
             let mut builder = http2::Builder::new(TokioExecutor::new());
             builder.initial_stream_window_size(STREAM_WINDOW_BYTES).max_header_list_size(MAX_BUFFER_BYTES);
             let (sender, connection) = builder.handshake(TokioIo::new(stream)).await?;
-            tokio::spawn(connection);
+            stack_spawn::spawn(connection);
             Sender::Http2(sender)
         } else {
             let mut builder = http1::Builder::new();
             // Some servers look headers up by their customary case.
             builder.title_case_headers(true).max_buf_size(MAX_BUFFER_BYTES as usize).max_headers(MAX_RESPONSE_HEADERS);
             let (sender, connection) = builder.handshake(TokioIo::new(stream)).await?;
-            tokio::spawn(connection.with_upgrades());
+            stack_spawn::spawn(connection.with_upgrades());
             Sender::Http1(sender)
         };
         Ok(Connection { key, sender })

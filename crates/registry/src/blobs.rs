@@ -143,7 +143,7 @@ impl Inner {
             file.seek(SeekFrom::Start(start)).map_err(|error| Rejection::internal(&error))?;
             Ok::<_, Rejection>(file)
         };
-        let file = tokio::fs::File::from_std(tokio::task::spawn_blocking(open).await??);
+        let file = tokio::fs::File::from_std(stack_spawn::spawn_blocking(open).await??);
         Ok(Body::from_stream(ReaderStream::with_capacity(file.take(range.end - range.start), CHUNK_SIZE)))
     }
 

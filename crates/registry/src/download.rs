@@ -80,11 +80,11 @@ impl Downloads {
         present.insert(digest.clone(), download.clone());
         let (downloads, store, reference, digest) =
             (Arc::clone(self), store.clone(), reference.clone(), digest.clone());
-        tokio::spawn(async move {
+        stack_spawn::spawn(async move {
             let _slot = downloads.slots.acquire().await;
             let (target, source) = channel();
             let (into, requested, reported) = (store.clone(), digest.clone(), sender.clone());
-            let stored = tokio::task::spawn_blocking(move || {
+            let stored = stack_spawn::spawn_blocking(move || {
                 let mut writer = writer;
                 copy(source, &mut writer, size, &reported)?;
                 into.commit_blob(writer, &requested).map_err(io::Error::other)
@@ -171,7 +171,7 @@ impl Download {
                 let mut piece = vec![0; count];
                 file.read_exact_at(&mut piece, start).map(|()| Bytes::from(piece))
             };
-            let piece = tokio::task::spawn_blocking(read).await.map_err(io::Error::other)??;
+            let piece = stack_spawn::spawn_blocking(read).await.map_err(io::Error::other)??;
             let rest = range.start + piece.len() as u64..range.end;
             Ok(Some((piece, (download, rest))))
         };

@@ -88,7 +88,7 @@ impl Inner {
     /// Reads and verifies a manifest from this host or another one.
     async fn manifest_text(&self, digest: &Digest) -> Result<Bytes, Rejection> {
         let (store, requested) = (self.store.clone(), digest.clone());
-        match tokio::task::spawn_blocking(move || store.read_blob(&requested, MANIFEST_LIMIT)).await? {
+        match stack_spawn::spawn_blocking(move || store.read_blob(&requested, MANIFEST_LIMIT)).await? {
             Ok(text) => return Ok(text.into()),
             Err(stack_images::content::ContentError::Missing(_)) => {}
             // Another host may have an intact copy.
@@ -178,7 +178,7 @@ impl Inner {
             }
         }
         let (inner, name) = (Arc::clone(self), found.digest.clone());
-        tokio::task::spawn_blocking(move || {
+        stack_spawn::spawn_blocking(move || {
             kept.retain(|digest| *digest == name || inner.store.blob_bytes(digest).is_some());
             inner.keep(&name, kept)?;
             inner.store.put_blob(&text)?;

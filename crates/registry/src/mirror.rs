@@ -284,7 +284,7 @@ impl Inner {
             inner.change_pins(|| inner.store.pin(&pin, content))?;
             inner.store.put_blob(&text).map_err(PullError::from)
         };
-        tokio::task::spawn_blocking(work).await.map_err(|_| PullError::Interrupted)??;
+        stack_spawn::spawn_blocking(work).await.map_err(|_| PullError::Interrupted)??;
         self.mirror.note_manifest(source, &found, true);
         tracing::info!(%reference, digest = %found.digest, "cached a manifest from an upstream registry");
         Ok(found)
@@ -296,10 +296,10 @@ impl Inner {
         if !is_known {
             let (inner, pin, blobs) =
                 (Arc::clone(self), format!("{PIN}{name}:{tag}"), BTreeSet::from([digest.clone()]));
-            tokio::task::spawn_blocking(move || inner.change_pins(|| inner.store.pin(&pin, blobs))).await??;
+            stack_spawn::spawn_blocking(move || inner.change_pins(|| inner.store.pin(&pin, blobs))).await??;
             // The manifest's content may already be fully stored, so try to publish it now.
             let (inner, name) = (Arc::clone(self), name.to_owned());
-            tokio::spawn(async move { inner.publish(&name).await });
+            stack_spawn::spawn(async move { inner.publish(&name).await });
         }
         Ok(())
     }

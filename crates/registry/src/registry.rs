@@ -273,7 +273,7 @@ impl Inner {
                 inner.read_pins()
             })
         };
-        tokio::task::spawn_blocking(unpin).await??;
+        stack_spawn::spawn_blocking(unpin).await??;
         self.collect().await;
         Ok(true)
     }
@@ -286,7 +286,7 @@ impl Inner {
 
     async fn expire_uploads(self: &Arc<Self>) -> Result<(), Rejection> {
         let inner = Arc::clone(self);
-        let expired = tokio::task::spawn_blocking(move || inner.uploads.expire(UPLOAD_TTL)).await??;
+        let expired = stack_spawn::spawn_blocking(move || inner.uploads.expire(UPLOAD_TTL)).await??;
         for id in expired {
             tracing::info!(id, "an abandoned upload was removed");
             self.sessions.forget(&id);
@@ -296,7 +296,7 @@ impl Inner {
 
     async fn release_pins(self: &Arc<Self>) -> Result<(), Rejection> {
         let inner = Arc::clone(self);
-        let pins = tokio::task::spawn_blocking(move || inner.store.pins()).await??;
+        let pins = stack_spawn::spawn_blocking(move || inner.store.pins()).await??;
         let now = now();
         let mut over = BTreeMap::new();
         for (name, pin) in pins {
@@ -326,7 +326,7 @@ impl Inner {
                 Ok(!over.is_empty() | inner.expire_mirror(now)?)
             })
         };
-        if tokio::task::spawn_blocking(release).await?? {
+        if stack_spawn::spawn_blocking(release).await?? {
             self.collect().await;
         }
         Ok(())

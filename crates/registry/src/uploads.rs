@@ -89,7 +89,7 @@ async fn write(mut upload: Upload, pieces: Vec<Bytes>) -> Result<Upload, Rejecti
         }
         Ok(upload)
     };
-    tokio::task::spawn_blocking(work).await?
+    stack_spawn::spawn_blocking(work).await?
 }
 
 /// Appends a body to an upload. Data received before an interruption is kept.
@@ -141,7 +141,7 @@ impl Inner {
                 Some((BlobLocation::Here, _)) => {
                     let (inner, kept) = (Arc::clone(self), digest.clone());
                     // Pin the blob until its manifest arrives.
-                    tokio::task::spawn_blocking(move || inner.keep(&kept, BTreeSet::from([kept.clone()]))).await??;
+                    stack_spawn::spawn_blocking(move || inner.keep(&kept, BTreeSet::from([kept.clone()]))).await??;
                     return Ok(created(repository, &digest));
                 }
                 Some((BlobLocation::Elsewhere, _)) => return Ok(created(repository, &digest)),
@@ -151,7 +151,7 @@ impl Inner {
         }
         let digest = query.get("digest").map(|digest| route::digest(digest)).transpose()?;
         let inner = Arc::clone(self);
-        let id = tokio::task::spawn_blocking(move || inner.uploads.start()).await??;
+        let id = stack_spawn::spawn_blocking(move || inner.uploads.start()).await??;
         let Some(digest) = digest else { return Ok(progress(StatusCode::ACCEPTED, repository, &id, 0)) };
         let done = self.take(parts, &id, Some(&digest), body).await;
         if done.is_err() {
@@ -204,7 +204,7 @@ impl Inner {
     async fn remove_upload(self: &Arc<Self>, id: &str) {
         let (inner, name) = (Arc::clone(self), id.to_owned());
         // The upload may already have finished, or been removed by another request.
-        let _ = tokio::task::spawn_blocking(move || inner.uploads.remove(&name)).await;
+        let _ = stack_spawn::spawn_blocking(move || inner.uploads.remove(&name)).await;
         self.sessions.forget(id);
     }
 
@@ -238,7 +238,7 @@ impl Inner {
         }
         let (inner, id, digest) = (Arc::clone(self), id.to_owned(), digest.cloned());
         let start = range.map(|range| range.start);
-        tokio::spawn(async move { inner.take_all(&id, start, digest, body).await }).await?
+        stack_spawn::spawn(async move { inner.take_all(&id, start, digest, body).await }).await?
     }
 
     async fn take_all(
@@ -250,7 +250,7 @@ impl Inner {
     ) -> Result<u64, Rejection> {
         let Turn { mut known, ended } = self.sessions.turn(id).await;
         let (inner, name, hashed) = (Arc::clone(&self), id.to_owned(), known.take());
-        let upload = match tokio::task::spawn_blocking(move || inner.uploads.resume(&name, hashed)).await? {
+        let upload = match stack_spawn::spawn_blocking(move || inner.uploads.resume(&name, hashed)).await? {
             Ok(upload) => upload,
             Err(error) => {
                 self.sessions.forget(id);
@@ -286,7 +286,7 @@ impl Inner {
             inner.uploads.commit(upload, &digest)?;
             Ok::<_, Rejection>(())
         };
-        let finished = tokio::task::spawn_blocking(finish).await?;
+        let finished = stack_spawn::spawn_blocking(finish).await?;
         drop(known);
         self.sessions.forget(id);
         finished.map(|()| bytes)

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use stack_agent::session::Session;
 use stack_api::ErrorCode;
-use stack_controller::identity::{Credentials, renewal};
+use stack_identity::{Credentials, renewal};
 use stack_model::access::AccessDocument;
 
 use crate::daemon::chain;
@@ -30,7 +30,7 @@ pub async fn follow(session: Arc<Session>, credentials: Arc<Credentials>, state_
                         (Arc::new(document), Arc::clone(&credentials), state_directory.clone());
                     let stored = Arc::clone(&document);
                     if let Ok(Err(error)) =
-                        tokio::task::spawn_blocking(move || storing.accept(&directory, stored)).await
+                        stack_spawn::spawn_blocking(move || storing.accept(&directory, stored)).await
                     {
                         tracing::warn!(error = chain(&error), "could not store the users and CAs of the cluster");
                     }

@@ -158,11 +158,11 @@ impl ClusterImages {
             {
                 break;
             }
-            let written = tokio::task::spawn_blocking(move || writer.write_all(&chunk).map(|()| writer)).await;
+            let written = stack_spawn::spawn_blocking(move || writer.write_all(&chunk).map(|()| writer)).await;
             writer = written.map_err(|error| internal(&error))?.map_err(|error| internal(&error))?;
         }
         let (store, digest) = (self.store.clone(), digest.clone());
-        let committed = tokio::task::spawn_blocking(move || store.commit_blob(writer, &digest)).await;
+        let committed = stack_spawn::spawn_blocking(move || store.commit_blob(writer, &digest)).await;
         committed.map_err(|error| internal(&error))?.map_err(|error| damaged(&error))
     }
 }

@@ -9,11 +9,11 @@ use clap::{Parser, ValueEnum};
 use serde::Deserialize;
 use stack_agent::images::gc::ImageCollection;
 use stack_agent::network::encryption::Rotation;
-use stack_controller::tuning::Tuning;
 use stack_engine::container::{IdRange, LOWEST_ID, MIN_ID_COUNT, RuntimeProgram, Runtimes, UserNamespaces};
 use stack_engine::selinux::SelinuxMode;
 use stack_images::LayerForm;
 use stack_network::encryption::{Implementation, TunnelsConfig};
+use stack_store::tuning::Tuning;
 
 use crate::backups::{self, Backups};
 use crate::{capacity, encryption_at_rest};

@@ -15,8 +15,8 @@ use stack_agent::{Builds, Loaded, Networks};
 use stack_api::routes::{self, Route, operations};
 use stack_controller::controller::{Controller, ControllerConfig, StartError};
 use stack_controller::http::guard;
-use stack_controller::identity::Credentials;
 use stack_faults::Backoff;
+use stack_identity::Credentials;
 use stack_model::node::PROTOCOL;
 use stack_network::encryption::Tunnels;
 use stack_planner::State;
@@ -81,7 +81,7 @@ async fn record_protocol(controller: &Controller, directory: &Path) -> Infallibl
     let mut backoff = Backoff::new(FIRST_PAUSE, MAX_BACKOFF);
     while controller.store().watch().wait_for(is_upgraded).await.is_ok() {
         let directory = directory.to_owned();
-        let Ok(Err(error)) = tokio::task::spawn_blocking(move || format::require_own_protocol(&directory)).await else {
+        let Ok(Err(error)) = stack_spawn::spawn_blocking(move || format::require_own_protocol(&directory)).await else {
             break;
         };
         tracing::warn!(error = stack_faults::full_text(&error), "could not record the protocol of the Raft log");
@@ -146,7 +146,7 @@ impl Daemon {
             state_directory: self.configuration.state_directory.clone(),
             credentials: Arc::clone(credentials),
             address: self.address(&credentials.identity()),
-            clock: Arc::new(stack_controller::store::now),
+            clock: Arc::new(stack_store::now),
             tuning: self.tuning(),
             resolver: Arc::new(EngineResolver(self.engine.clone())),
         };
@@ -214,7 +214,7 @@ impl Daemon {
                 () = tokio::time::sleep(wait) => {}
             }
             let directory = self.configuration.state_directory.clone();
-            let room = tokio::task::spawn_blocking(move || probe(&directory)).await;
+            let room = stack_spawn::spawn_blocking(move || probe(&directory)).await;
             let started = match room {
                 Ok(Ok(())) => self.start_controller(&served.credentials).await.map_err(|error| chain(&error)),
                 Ok(Err(error)) => {

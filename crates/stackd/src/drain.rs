@@ -7,7 +7,7 @@ use axum::Router;
 use axum::extract::{Request, State};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::Response;
-use stack_controller::identity::Peer;
+use stack_identity::Peer;
 use tokio::sync::watch;
 
 #[derive(Default)]

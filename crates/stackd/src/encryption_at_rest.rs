@@ -186,7 +186,7 @@ fn convert_state(directory: &Path, keyring: &Keyring) -> Result<(), EncryptionEr
                 let converted = || {
                     crash_point!("keyring.log");
                 };
-                stack_controller::raft::conversion::convert(&path, &converted).map_err(at(&path))?;
+                stack_store::raft::conversion::convert(&path, &converted).map_err(at(&path))?;
                 let events = path.join(stack_controller::control::EVENTS_DIRECTORY);
                 if events.is_dir() {
                     children(&events)?.iter().try_for_each(|file| convert_file(file, keyring))?;

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use futures::FutureExt as _;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -20,8 +21,8 @@ impl MemberTasks {
     }
 
     /// Spawns a member task, which must exit when [`Self::token`] is cancelled.
-    pub fn spawn(&self, task: impl Future<Output: Send + 'static> + Send + 'static) {
-        self.tracker.spawn(task);
+    pub fn spawn(&self, task: impl Future + Send + 'static) {
+        self.tracker.spawn(stack_spawn::boxed(task.map(drop)));
     }
 
     /// Cancels the member tasks. Returns whether all of them ended in time.

@@ -12,10 +12,10 @@ use stack_api::bodies::{InitRequest, JoinClusterRequest};
 use stack_api::routes::operations;
 use stack_api::views::{LocalView, MemberView};
 use stack_controller::controller::{BootstrapError, FirstHost, JoinClusterError, bootstrap, join_cluster};
-use stack_controller::identity::join::{JoinError, JoinTarget};
-use stack_controller::identity::{NodeIdentity, Peer};
 use stack_controller::recovery::join_again;
 use stack_controller::service::Failure;
+use stack_identity::join::{JoinError, JoinTarget};
+use stack_identity::{NodeIdentity, Peer};
 use stack_routing::handle;
 use tokio::net::TcpListener;
 

@@ -52,7 +52,7 @@ pub async fn give_back(stop: CancellationToken) {
         // The field is a signed 32-bit integer, so it is negative above 2 GiB.
         if given.is_due(usize::try_from(free.cast_unsigned()).unwrap_or_default()) {
             // SAFETY: this only releases unused pages, under the allocator's own locks.
-            let _ = tokio::task::spawn_blocking(|| unsafe { libc::malloc_trim(0) }).await;
+            let _ = stack_spawn::spawn_blocking(|| unsafe { libc::malloc_trim(0) }).await;
         }
     }
 }

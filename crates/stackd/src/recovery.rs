@@ -10,14 +10,14 @@ use stack_api::recovery::{LeaveRequest, LostController, RecoveryView, RestoreReq
 use stack_api::routes::operations;
 use stack_api::views::MemberView;
 use stack_api::{ErrorCode, error::full_text};
-use stack_controller::Store;
 use stack_controller::controller::{Controller, FirstHost};
-use stack_controller::identity::NodeIdentity;
 use stack_controller::recovery::{forget_membership, recover_alone, restore as restore_state, state_of};
 use stack_controller::service::Failure;
 use stack_engine::RemoveOptions;
 use stack_engine::container::Container;
+use stack_identity::NodeIdentity;
 use stack_routing::handle;
+use stack_store::Store;
 
 use crate::daemon::{Daemon, chain};
 use crate::description;

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use stack_agent::session::RejectionHandler;
 use stack_api::session::Life;
-use stack_controller::identity::NodeIdentity;
-use stack_controller::identity::incarnation::{self, Claim};
 use stack_faults::Backoff;
+use stack_identity::NodeIdentity;
+use stack_identity::incarnation::{self, Claim};
 
 use crate::daemon::{Daemon, Failure};
 

@@ -17,7 +17,7 @@ use stack_agent::Loaded;
 use stack_agent::images::copies::{content, pin_name};
 use stack_api::session::{KnownManifest, RegistryAnswer, RegistryQuestion};
 use stack_api::{ClientError, ErrorCode};
-use stack_controller::identity::{Credentials, authority, server_names};
+use stack_identity::{Credentials, authority, server_names};
 use stack_images::{ImageStore, Wanted};
 use stack_model::{Digest, ManifestSummary, NodeId};
 use stack_planner::images::{mirrored_name, names_of_path};

@@ -7,7 +7,7 @@ use std::time::Duration;
 use stack_agent::session::Session;
 use stack_api::session::Seat;
 use stack_controller::controller::remove_leftovers;
-use stack_controller::identity::{Credentials, authority};
+use stack_identity::{Credentials, authority};
 
 use crate::daemon::{Daemon, Failure, chain};
 

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use axum::extract::Request;
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _};
 use stack_agent::images::sharing::{Asker, OpenHost};
-use stack_controller::identity::{Credentials, CredentialsError, Peer};
-use stack_controller::mesh::Mesh;
+use stack_identity::mesh::Mesh;
+use stack_identity::{Credentials, CredentialsError, Peer};
 
 /// The client for other hosts' images. `None` if sharing is disabled.
 pub fn open_hosts(is_on: bool, credentials: &Credentials) -> Result<Option<OpenHost>, CredentialsError> {

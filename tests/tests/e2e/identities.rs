@@ -7,7 +7,7 @@ use std::time::Duration;
 use serde_json::Value;
 use stack_api::session::{AssignmentQuery, AssignmentResponse};
 use stack_api::{Client, ClientError, Endpoint, ErrorCode, Identity, routes};
-use stack_controller::identity::{CertificateAuthority, Subject, authority::new_key};
+use stack_identity::{CertificateAuthority, Subject, authority::new_key};
 use stack_model::{NodeId, NodeRole};
 use stack_testenv::namespaced::{NamespacedCluster, programs, text};
 

@@ -6,11 +6,11 @@ use serde::de::DeserializeOwned;
 use serde_json::json;
 use stack_api::tasks::{Frame, Frames, WindowSize};
 use stack_api::views::OutputStream;
-use stack_controller::raft::log::record::Record;
-use stack_controller::raft::types::SnapshotMeta;
-use stack_controller::raft::{log, wire};
 use stack_shim::stream::Packet;
 use stack_shim::{log_record, protocol, stream};
+use stack_store::raft::log::record::Record;
+use stack_store::raft::types::SnapshotMeta;
+use stack_store::raft::{log, wire};
 
 const LOG_ID: &str = r#"{"leader_id":{"term":2,"node_id":7},"index":5}"#;
 const VOTE: &str = r#"{"leader_id":{"term":2,"node_id":7},"committed":true}"#;

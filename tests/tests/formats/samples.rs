@@ -10,8 +10,8 @@ use std::path::Path;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
-use stack_controller::raft::log::record::{self, Record};
 use stack_shim::log_record;
+use stack_store::raft::log::record::{self, Record};
 
 const ARCHIVES: [&str; 2] = ["format-1/host.tar.xz", "format-2/records.tar.xz"];
 const SEGMENT_HEADER: usize = 24;
@@ -98,7 +98,7 @@ fn cluster_backup_and_its_state() {
 
 #[test]
 fn files_of_a_node() {
-    round_trip_files::<stack_controller::NodeIdentity>("identity.json");
+    round_trip_files::<stack_identity::NodeIdentity>("identity.json");
     round_trip_files::<stack_model::Assignment>("agent/assignment.json");
     round_trip_files::<stack_agent::Memory>("agent/memory.json");
     round_trip_files::<stack_agent::HostNetworks>("agent/networks.json");

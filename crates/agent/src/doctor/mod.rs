@@ -72,7 +72,7 @@ pub async fn examine(
     let others: Vec<_> = request.hosts.iter().filter(|host| host.node != context.node).cloned().collect();
     let (node, nonce) = (context.node, request.nonce);
     let addresses: Vec<IpAddr> = others.iter().map(|host| host.address.ip()).collect();
-    let probing = tokio::task::spawn_blocking(move || probe(node, nonce, &addresses));
+    let probing = stack_spawn::spawn_blocking(move || probe(node, nonce, &addresses));
     let connecting = join_all(others.iter().filter(|host| is_controller || host.is_controller).map(async |host| {
         let failure = match tokio::time::timeout(CONNECT, tokio::net::TcpStream::connect(host.address)).await {
             Ok(Ok(_connected)) => None,
@@ -82,7 +82,7 @@ pub async fn examine(
         Reached { node: host.node, failure }
     }));
     let (directory, own_engine) = (context.state_directory.clone(), engine.clone());
-    let looking = tokio::task::spawn_blocking(move || {
+    let looking = stack_spawn::spawn_blocking(move || {
         check_host(&directory)
             .into_iter()
             .chain(networks::check_firewall())

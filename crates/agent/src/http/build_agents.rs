@@ -68,7 +68,7 @@ impl Agents for ClientAgents {
             lines: self.lines.clone(),
             waiting: self.waiting.clone(),
         };
-        tokio::spawn(async move {
+        stack_spawn::spawn(async move {
             if let Err(error) = connection.serve(far).await {
                 tracing::debug!(%error, "a connection to a client's SSH agent ended");
             }

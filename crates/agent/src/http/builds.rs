@@ -211,7 +211,7 @@ pub(crate) async fn build(
             },
         ),
     };
-    tokio::spawn(async move {
+    stack_spawn::spawn(async move {
         let (events, mut heard) = mpsc::channel(LINES);
         let tell = async {
             while let Some(event) = heard.recv().await {
@@ -363,7 +363,7 @@ async fn declared_index(builds: &Builds, built: &Built, names: &[Reference], bui
         statements: Vec::new(),
     });
     let (store, images) = (builds.builder.engine().images().clone(), images.collect::<Vec<_>>());
-    let bundle = match tokio::task::spawn_blocking(move || store.bundle(&images)).await {
+    let bundle = match stack_spawn::spawn_blocking(move || store.bundle(&images)).await {
         Ok(Ok(bundle)) => bundle,
         Ok(Err(error)) => return BuildLine::Error(failure(&error.into())),
         Err(error) => return BuildLine::Error(ErrorBody::new(ErrorCode::Internal, error.to_string())),

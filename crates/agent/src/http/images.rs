@@ -37,7 +37,7 @@ pub(crate) async fn prune(
 /// The unpacked size of each layer of the host's images, by its directory.
 async fn layer_sizes(engine: &Engine) -> Result<BTreeMap<PathBuf, u64>, Rejection> {
     let store = engine.images().clone();
-    let listed = tokio::task::spawn_blocking(move || store.list()).await;
+    let listed = stack_spawn::spawn_blocking(move || store.list()).await;
     let images = listed.map_err(|error| Rejection::of(ErrorCode::Internal, &error))?;
     let images = images.map_err(|error| Rejection::of(ErrorCode::Internal, &error))?;
     Ok(images.into_iter().flat_map(|image| image.layers.into_iter().zip(image.layer_bytes)).collect())

@@ -92,7 +92,7 @@ mod tests {
     #[tokio::test]
     async fn long_log_is_delivered_completely_in_large_blocks() {
         let (sender, blocks) = source();
-        tokio::spawn(async move {
+        stack_spawn::spawn(async move {
             for time in 0..20_000 {
                 sender.send(Ok(vec![record(time, 20)])).await.expect("somebody reads");
             }

@@ -50,7 +50,7 @@ impl OneOff {
         for container in engine.list() {
             if container.labels.get(LABEL).is_some_and(|daemon| *daemon != *DAEMON) {
                 let relative = relative.clone();
-                tokio::spawn(async move { remove(&relative, &container.id).await });
+                stack_spawn::spawn(async move { remove(&relative, &container.id).await });
             }
         }
         Self { engine, relative, networks, node }
@@ -136,7 +136,7 @@ pub(crate) async fn run(State(host): State<OneOff>, body: Body) -> Result<Respon
     let (sender, response) = outgoing();
     let locks = relative.before_start(&id).await.map_err(rejection)?;
     // A client that disconnects must not cancel the start half-way.
-    tokio::spawn(async move {
+    stack_spawn::spawn(async move {
         let _cleaning = cleaning;
         let started = engine.start(&id).await;
         drop(locks);
@@ -167,7 +167,7 @@ struct CleanupGuard {
 impl Drop for CleanupGuard {
     fn drop(&mut self) {
         let (relative, id, files, task) = (self.relative.clone(), self.id.clone(), self.files.clone(), self.task);
-        tokio::spawn(async move {
+        stack_spawn::spawn(async move {
             remove(&relative, &id).await;
             files.remove(task);
         });

@@ -64,7 +64,7 @@ pub fn pull(
     end: impl Fn(Result<Image, PullError>) -> Result<stack_api::views::ImageView, ErrorBody> + Send + 'static,
 ) -> Response {
     let (sender, mut receiver) = mpsc::channel(4);
-    tokio::spawn(async move {
+    stack_spawn::spawn(async move {
         let transfer = Mutex::new(Transfer::default());
         let hear = |update| transfer.lock().hear(update);
         let pull = engine.images().pull(&reference, credentials.as_ref(), &hear);

@@ -63,7 +63,7 @@ pub(crate) async fn exec(
 ) -> Result<Response, Rejection> {
     // A client disconnect cancels this handler, which would leak a process if it happened during the start.
     let start = tracing::Instrument::in_current_span(start_command(engine, task, body));
-    tokio::spawn(start).await.map_err(|error| Rejection::of(ErrorCode::Internal, &error))?
+    stack_spawn::spawn(start).await.map_err(|error| Rejection::of(ErrorCode::Internal, &error))?
 }
 
 async fn start_command(engine: Engine, task: String, body: Body) -> Result<Response, Rejection> {
@@ -94,7 +94,7 @@ async fn start_command(engine: Engine, task: String, body: Body) -> Result<Respo
     let (sender, response) = outgoing();
     let ended = match started {
         Ok(Some(attachment)) => {
-            tokio::spawn(task_streams::carry(engine, Process::Command(id), attachment, incoming, sender));
+            stack_spawn::spawn(task_streams::carry(engine, Process::Command(id), attachment, incoming, sender));
             return Ok(frames(response));
         }
         Ok(None) => Ended::default(),
@@ -132,7 +132,7 @@ pub(crate) async fn attach(
     })?;
     let process = Process::Container(container.id);
     let (sender, response) = outgoing();
-    tokio::spawn(async move {
+    stack_spawn::spawn(async move {
         // A disconnected client is detected below.
         let _ = sender.send(Frame::Begin(view.into())).await;
         if let Some(size) = desired.size.filter(|_| tty) {
@@ -160,6 +160,6 @@ pub(crate) async fn forward(
         DialError::Namespace { .. } => Rejection::of(ErrorCode::Internal, &error),
     })?;
     let (sender, response) = outgoing();
-    tokio::spawn(task_streams::relay(connection, incoming, sender));
+    stack_spawn::spawn(task_streams::relay(connection, incoming, sender));
     Ok(frames(response))
 }

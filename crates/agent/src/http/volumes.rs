@@ -22,7 +22,7 @@ const SIZE_BUDGET: Duration = Duration::from_secs(4);
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, VolumeError> + Send + 'static,
 ) -> Result<T, Rejection> {
-    let outcome = tokio::task::spawn_blocking(work).await;
+    let outcome = stack_spawn::spawn_blocking(work).await;
     outcome
         .map_err(|error| Rejection::of(ErrorCode::Internal, &error))?
         .map_err(|error| Rejection::of(code_of(&error), &error))

@@ -45,7 +45,7 @@ async fn present(images: &ImageStore) -> Result<BTreeSet<Digest>, String> {
         });
         Ok(whole.collect())
     };
-    tokio::task::spawn_blocking(look).await.map_err(|error| error.to_string())?
+    stack_spawn::spawn_blocking(look).await.map_err(|error| error.to_string())?
 }
 
 /// Removes all copies except `kept` and `wanted`, and fetches missing content for `wanted` from other hosts where

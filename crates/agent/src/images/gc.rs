@@ -106,7 +106,7 @@ async fn round(
     uses: &mut LastUsed,
 ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
     let store = engine.images().clone();
-    let images = tokio::task::spawn_blocking(move || store.list()).await??;
+    let images = stack_spawn::spawn_blocking(move || store.list()).await??;
     let desired: BTreeSet<String> = {
         let ledger = ledger.lock().await;
         let of_tasks = ledger.assignment().tasks.values();

@@ -114,7 +114,7 @@ impl Loaded {
         // Report the image again, since its name may have been reported meanwhile without the build identity.
         reported.retain(|_, reported| built.is_none_or(|(image, _)| reported.manifest != *image));
         let images = self.images.clone();
-        let found = tokio::task::spawn_blocking(move || named(&images, &reported, &fresh)).await;
+        let found = stack_spawn::spawn_blocking(move || named(&images, &reported, &fresh)).await;
         for Named { name, repository, tag, manifest, is_fresh } in found.map_err(|error| error.to_string())?? {
             let Some(session) = self.sharing.session() else { return Err("this host is not in a cluster".to_owned()) };
             let digest = manifest.digest.clone();
@@ -189,7 +189,7 @@ impl Loaded {
             }
         }
         let images = self.images.clone();
-        let written = tokio::task::spawn_blocking(move || images.write_steps()).await;
+        let written = stack_spawn::spawn_blocking(move || images.write_steps()).await;
         written.map_err(|error| error.to_string())?.map_err(|error| full_text(&error))?;
         for name in names {
             for manifest in &manifests {

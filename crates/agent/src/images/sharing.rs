@@ -244,6 +244,6 @@ impl Peers for Sharing {
         let (image, blob) = (desired.image.clone(), desired.blob.clone());
         let sharing = self.clone();
         // Report in the background: a failure only degrades the choice of the next source.
-        tokio::spawn(async move { sharing.ask(ImagesQuestion::Ended { image, blob, received, wrong }).await });
+        stack_spawn::spawn(async move { sharing.ask(ImagesQuestion::Ended { image, blob, received, wrong }).await });
     }
 }

@@ -131,7 +131,7 @@ impl Ingress {
             return problem;
         }
         let backends = Arc::clone(&self.backends.borrow());
-        let is_blocking = tokio::task::spawn_blocking(move || firewall::is_blocking(&backends));
+        let is_blocking = stack_spawn::spawn_blocking(move || firewall::is_blocking(&backends));
         is_blocking.await.ok()?.then(|| BLOCKED.to_owned())
     }
 
@@ -176,7 +176,7 @@ impl Ingress {
     /// Fails if a log file exists and cannot be read.
     pub async fn access_log(&self, query: AccessLogQuery) -> io::Result<Vec<AccessLogLine>> {
         let directory = self.process.log_directory.clone();
-        tokio::task::spawn_blocking(move || access_log::tail(&directory, &query)).await?
+        stack_spawn::spawn_blocking(move || access_log::tail(&directory, &query)).await?
     }
 
     /// Stops the proxy and removes its keys, when the host leaves its cluster.
@@ -225,7 +225,7 @@ impl Ingress {
                     let (document, file) = (Arc::new(document), self.file.clone());
                     self.document.send_replace(Arc::clone(&document));
                     let save = move || stack_keyring::write(&file, serde_json::to_vec(&document)?);
-                    if let Ok(Err(error)) = tokio::task::spawn_blocking(save).await {
+                    if let Ok(Err(error)) = stack_spawn::spawn_blocking(save).await {
                         tracing::warn!(
                             error = full_text(&error),
                             "could not store the routes; after a reboot they need a controller"

@@ -220,7 +220,7 @@ impl KeyRing {
     /// Saves the keys. Returns whether that succeeded.
     async fn keep(&self, keys: &Keys) -> bool {
         let (directory, kept) = (Arc::clone(&self.directory), keys.clone());
-        let saved = tokio::task::spawn_blocking(move || save(&directory, &kept)).await;
+        let saved = stack_spawn::spawn_blocking(move || save(&directory, &kept)).await;
         let saved = saved.map_err(io::Error::other).and_then(|saved| saved);
         if let Err(error) = &saved {
             tracing::warn!(
@@ -234,7 +234,7 @@ impl KeyRing {
     /// Saves the current time, so that the next daemon can detect a clock rollback.
     async fn note(&self) {
         let file = path(&self.directory);
-        let noting = tokio::task::spawn_blocking(move || {
+        let noting = stack_spawn::spawn_blocking(move || {
             std::fs::File::options().write(true).open(file)?.set_modified(SystemTime::now())
         });
         if let Err(error) = noting.await.map_err(io::Error::other).and_then(|noted| noted) {

@@ -219,7 +219,7 @@ mod tests {
         assert!(seen.is_known && seen.standalone["shared"]["running"].names == ["old", "alias"]);
 
         let asking = standalone.clone();
-        let asked = tokio::spawn(async move {
+        let asked = stack_spawn::spawn(async move {
             asking.join("new", &["new".to_owned(), "new".to_owned()], &[endpoint("shared")]).await
         });
         desired.changed().await.unwrap();

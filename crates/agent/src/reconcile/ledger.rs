@@ -226,7 +226,7 @@ impl SharedLedger {
     /// Changes the ledger on a blocking thread.
     pub async fn change<R: Send + 'static>(&self, change: impl FnOnce(&mut Ledger) -> R + Send + 'static) -> R {
         let mut ledger = self.lock().await;
-        let changed = tokio::task::spawn_blocking(move || change(&mut ledger)).await;
+        let changed = stack_spawn::spawn_blocking(move || change(&mut ledger)).await;
         changed.unwrap_or_else(|error| match error.try_into_panic() {
             Ok(panic) => std::panic::resume_unwind(panic),
             // This only happens when the runtime shuts down, which also ends this task.

@@ -297,14 +297,14 @@ impl EngineHost {
         let used = anonymous::mounts(&engine, &container, self.node);
         if !used.is_empty() {
             let (volumes, used) = (engine.volumes().clone(), used.clone());
-            let attached = tokio::task::spawn_blocking(move || inventory::attach(&volumes, used));
+            let attached = stack_spawn::spawn_blocking(move || inventory::attach(&volumes, used));
             attached.await.map_err(|error| StepFailure::retryable(&error))?;
         }
         let options = RemoveOptions { force: true, volumes: used.is_empty() };
         engine.remove(&container.id, options).await.map_err(|error| StepFailure::retryable(&error))?;
         self.relative.release(&container).await;
         self.host_paths.forget(&container.id);
-        let released = tokio::task::spawn_blocking(move || anonymous::release(&engine, &volumes, &used));
+        let released = stack_spawn::spawn_blocking(move || anonymous::release(&engine, &volumes, &used));
         released.await.map_err(|error| StepFailure::retryable(&error))
     }
 
@@ -456,7 +456,7 @@ impl Host for EngineHost {
         if !assignment.unattached_volumes.is_empty() {
             let (volumes, mounts) = (self.engine.volumes().clone(), assignment.unattached_volumes.clone());
             // They stay in the assignment until an inventory has them, so a later pass repeats a failed attempt.
-            drop(tokio::task::spawn_blocking(move || inventory::store_attachments(&volumes, mounts)));
+            drop(stack_spawn::spawn_blocking(move || inventory::store_attachments(&volumes, mounts)));
         }
     }
 

@@ -19,7 +19,7 @@ impl ListeningSockets {
         for (pid, max_age) in max_ages {
             // A scan fails if the process has just ended.
             if known.get(&pid).is_none_or(|(time, _)| time.elapsed() >= max_age)
-                && let Ok(Ok(ports)) = tokio::task::spawn_blocking(move || scan(pid)).await
+                && let Ok(Ok(ports)) = stack_spawn::spawn_blocking(move || scan(pid)).await
             {
                 known.insert(pid, (Instant::now(), ports));
             }

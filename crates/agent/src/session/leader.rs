@@ -204,7 +204,7 @@ mod tests {
     /// Two controllers, whose sockets are named after their ports. Only the second responds.
     fn beside_a_stalled_controller(directory: &Path) -> (Leader, UnixListener) {
         let listen = |port| UnixListener::bind(directory.join(port)).unwrap();
-        tokio::spawn(axum::serve(listen("2"), axum::Router::new().fallback(async || "2")).into_future());
+        stack_spawn::spawn(axum::serve(listen("2"), axum::Router::new().fallback(async || "2")).into_future());
         let sockets = directory.to_owned();
         let connect =
             move |address: SocketAddr| Client::new(Endpoint::Socket(sockets.join(address.port().to_string())), None);

@@ -34,9 +34,9 @@ pub(crate) fn fullest(state_directory: &Path) -> Option<DiskUsage> {
 
 /// The file system of the state directory itself. A task with existing volumes can start while theirs is full.
 pub(crate) async fn measure_own(state_directory: PathBuf) -> Option<DiskUsage> {
-    tokio::task::spawn_blocking(move || usage_of(&state_directory)).await.ok()?
+    stack_spawn::spawn_blocking(move || usage_of(&state_directory)).await.ok()?
 }
 
 pub(super) async fn measure(state_directory: PathBuf) -> Option<DiskUsage> {
-    tokio::task::spawn_blocking(move || fullest(&state_directory)).await.ok()?
+    stack_spawn::spawn_blocking(move || fullest(&state_directory)).await.ok()?
 }

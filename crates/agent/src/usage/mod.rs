@@ -132,11 +132,11 @@ impl Usage {
         while stop.run_until_cancelled(ticks.tick()).await.is_some() {
             let (usage, requests) = (self.clone(), ingress.take_request_counts().await);
             // Sampling reads several files per container.
-            if let Err(error) = tokio::task::spawn_blocking(move || usage.take_sample(requests)).await {
+            if let Err(error) = stack_spawn::spawn_blocking(move || usage.take_sample(requests)).await {
                 tracing::warn!(error = stack_faults::full_text(&error), "could not sample the tasks' usage");
             }
         }
-        let _ = tokio::task::spawn_blocking(move || self.archive.flush()).await;
+        let _ = stack_spawn::spawn_blocking(move || self.archive.flush()).await;
     }
 
     fn take_sample(&self, requests: BTreeMap<String, RequestCounts>) {
@@ -242,7 +242,7 @@ impl Usage {
     /// Fails if the files cannot be read.
     pub async fn history(&self, request: HostHistoryRequest) -> io::Result<HostHistory> {
         let archive = Arc::clone(&self.archive);
-        tokio::task::spawn_blocking(move || archive.read(&request)).await?
+        stack_spawn::spawn_blocking(move || archive.read(&request)).await?
     }
 
     pub async fn load(&self) -> HostLoad {

@@ -77,7 +77,7 @@ impl BackupHooks {
             let (file, pending) =
                 (self.file(volume), PendingAfter { volume: volume.to_owned(), container: id.clone(), slot, hooks });
             let store = move || stack_keyring::write(&file, serde_json::to_vec(&pending)?);
-            let stored = tokio::task::spawn_blocking(store).await.unwrap_or_else(|error| Err(error.into()));
+            let stored = stack_spawn::spawn_blocking(store).await.unwrap_or_else(|error| Err(error.into()));
             stored.map_err(|error| format!("not run, because `after` cannot be stored: {error}"))?;
         }
         hooks::run(&self.engine, id, &request.spec.before, TIMEOUT).await?;

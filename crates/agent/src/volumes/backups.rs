@@ -71,7 +71,7 @@ pub(crate) async fn save(
     Json(request): Json<SaveVolumeRequest>,
 ) -> Result<Json<()>, Rejection> {
     // Use a separate task: the `after` commands must run even if the leader disconnects.
-    let saved = tokio::spawn(async move { saver.save(&name, &request).await }).await;
+    let saved = stack_spawn::spawn(async move { saver.save(&name, &request).await }).await;
     saved.map_err(|error| Rejection::of(ErrorCode::Internal, &error))?.map(Json)
 }
 

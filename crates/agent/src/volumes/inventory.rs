@@ -88,7 +88,7 @@ impl InventoryCache {
         if !new.is_empty() {
             let volumes = engine.volumes().clone();
             // After a panic, the next pass tries again.
-            let _ = tokio::task::spawn_blocking(move || attach(&volumes, new)).await;
+            let _ = stack_spawn::spawn_blocking(move || attach(&volumes, new)).await;
             inventory = self.cached(engine.volumes()).await;
         }
         for (name, volume) in &mut inventory.anonymous {
@@ -111,7 +111,7 @@ impl InventoryCache {
                 });
                 empty
             };
-            inventory.empty = tokio::task::spawn_blocking(check).await.unwrap_or_default();
+            inventory.empty = stack_spawn::spawn_blocking(check).await.unwrap_or_default();
         }
         inventory
     }
@@ -122,7 +122,7 @@ impl InventoryCache {
             Some((known, at, inventory)) if known == version && at.elapsed() < MAX_AGE => inventory,
             previous => {
                 let volumes = volumes.clone();
-                let Ok(inventory) = tokio::task::spawn_blocking(move || read(&volumes)).await else {
+                let Ok(inventory) = stack_spawn::spawn_blocking(move || read(&volumes)).await else {
                     return previous.map(|(_, _, previous)| previous).unwrap_or_default();
                 };
                 *self.0.lock() = Some((version, Instant::now(), inventory.clone()));
@@ -147,7 +147,7 @@ pub(crate) async fn set_stale_aside(engine: &Engine, assigned: &AssignedTask) ->
             names.iter().filter(is_stale).try_for_each(|name| engine.volume_data().set_volume_aside(name));
         renamed.map_err(|error| StepFailure::retryable(&error))
     };
-    tokio::task::spawn_blocking(work).await.map_err(|error| StepFailure::retryable(&error))?
+    stack_spawn::spawn_blocking(work).await.map_err(|error| StepFailure::retryable(&error))?
 }
 
 /// The volumes that get the generation of a task's claim. A copy of shipped files without a recorded write keeps
@@ -175,7 +175,7 @@ pub(crate) async fn claim(volumes: &Volumes, assigned: &AssignedTask) -> Result<
         }
         names.iter().try_for_each(|name| unless_absent(volumes.raise_generation(name, claim.generation)))
     };
-    tokio::task::spawn_blocking(work).await.map_err(|error| StepFailure::retryable(&error))?
+    stack_spawn::spawn_blocking(work).await.map_err(|error| StepFailure::retryable(&error))?
 }
 
 /// Marks the named volumes whose generation a task does not raise, so that the controllers notice a disk snapshot from before it.
@@ -196,7 +196,7 @@ pub(crate) async fn count_mounts(
     }
     let volumes = volumes.clone();
     let work = move || names.iter().try_for_each(|name| unless_absent(volumes.count_mount(name)));
-    tokio::task::spawn_blocking(work).await.map_err(|error| StepFailure::retryable(&error))?
+    stack_spawn::spawn_blocking(work).await.map_err(|error| StepFailure::retryable(&error))?
 }
 
 /// The engine creates a volume only at the first start, and a name with a placeholder is not the one on the host.

@@ -21,7 +21,7 @@ impl Recount {
     pub(crate) fn tick(&self, volumes: &Volumes, written: BTreeSet<String>) {
         if !written.is_empty() && self.take_turn(Instant::now()) {
             let volumes = volumes.clone();
-            drop(tokio::task::spawn_blocking(move || written.iter().for_each(|name| raise(&volumes, name))));
+            drop(stack_spawn::spawn_blocking(move || written.iter().for_each(|name| raise(&volumes, name))));
         }
     }
 

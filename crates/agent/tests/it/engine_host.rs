@@ -93,7 +93,7 @@ async fn conforms(root: PathBuf, cgroup: &str) {
         files,
         address,
     );
-    let outcome = tokio::spawn(async move { conformance(&host, &workload(&digest)).await }).await;
+    let outcome = stack_spawn::spawn(async move { conformance(&host, &workload(&digest)).await }).await;
     for container in engine.list() {
         let options = RemoveOptions { force: true, volumes: true };
         engine.remove(&container.id, options).await.expect("removed");

@@ -19,7 +19,7 @@ async fn server(status: StatusCode) -> (String, mpsc::UnboundedReceiver<Received
         sender.send((method, uri.clone(), headers, body)).unwrap();
         (status, [(header::LOCATION, "/login"), (header::RETRY_AFTER, "120")], uri.to_string())
     };
-    tokio::spawn(axum::serve(listener, axum::Router::new().fallback(respond)).into_future());
+    stack_spawn::spawn(axum::serve(listener, axum::Router::new().fallback(respond)).into_future());
     (url, received)
 }
 
@@ -153,7 +153,7 @@ async fn a_rejected_address_neither_stops_nor_repeats_the_mail_of_the_others() {
             from: "stack@a.test".to_owned(),
             to: ["ops@a.test", "left@a.test", "dev@a.test"].map(str::to_owned).into(),
         }));
-        tokio::spawn(mail_server(listener, code, sender));
+        stack_spawn::spawn(mail_server(listener, code, sender));
         for _ in 0..2 {
             let error = client.send(&message(1)).await.unwrap_err();
             assert!(error.to_string().starts_with("left@a.test: "), "{error}");

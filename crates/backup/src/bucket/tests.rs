@@ -17,7 +17,7 @@ async fn scripted(script: Vec<(u16, &'static str)>) -> (Bucket, Arc<Mutex<Vec<St
     let endpoint = Some(format!("http://{}", listener.local_addr().unwrap()));
     let heads = Arc::new(Mutex::new(Vec::new()));
     let seen = Arc::clone(&heads);
-    tokio::spawn(async move {
+    stack_spawn::spawn(async move {
         for (status, body) in script {
             let mut stream = BufReader::new(listener.accept().await.unwrap().0);
             let mut head = String::new();
@@ -100,7 +100,7 @@ async fn a_server_that_never_responds_is_an_error() {
 async fn interrupted_download_resumes() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let endpoint = Some(format!("http://{}", listener.local_addr().unwrap()));
-    let server = tokio::spawn(async move {
+    let server = stack_spawn::spawn(async move {
         let mut head = String::new();
         for response in
             ["200 \r\netag: \"7\"\r\ncontent-length: 8\r\n\r\nrows", "206 \r\ncontent-length: 4\r\n\r\nmore"]

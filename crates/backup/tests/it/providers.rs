@@ -39,7 +39,7 @@ async fn serve(respond: impl Fn(&str, &Url) -> Response + Send + 'static) -> Str
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let endpoint = format!("http://{}", listener.local_addr().unwrap());
     let base: Url = endpoint.parse().unwrap();
-    tokio::spawn(async move {
+    stack_spawn::spawn(async move {
         loop {
             let (mut stream, mut head) = (BufReader::new(listener.accept().await.unwrap().0), String::new());
             while stream.read_line(&mut head).await.unwrap() > 2 {}

@@ -123,7 +123,7 @@ async fn bring(
         drop(lease);
         Ok(image)
     };
-    tokio::task::spawn_blocking(restore).await.map_err(|_| BuildError::Interrupted.to_string())?
+    stack_spawn::spawn_blocking(restore).await.map_err(|_| BuildError::Interrupted.to_string())?
 }
 
 /// Fetches the layer blobs that are missing locally.
@@ -147,7 +147,7 @@ pub async fn fetch(
                 client.read_content(store, blob, &mut writer).await.map_err(|error| error_text(&error))?;
                 let (images, blob) = (images.clone(), blob.clone());
                 let commit = move || images.commit_blob(writer, &blob).map_err(|error| error_text(&error));
-                tokio::task::spawn_blocking(commit).await.map_err(|_| BuildError::Interrupted.to_string())??;
+                stack_spawn::spawn_blocking(commit).await.map_err(|_| BuildError::Interrupted.to_string())??;
             }
             Ok(lease)
         }

@@ -208,5 +208,5 @@ async fn commit(
         drop(sent);
         Ok(files::write(&mut Pack::open(packed.path())?, &requested, &to)?)
     };
-    tokio::task::spawn_blocking(write).await.map_err(|_| GitError::Empty)?
+    stack_spawn::spawn_blocking(write).await.map_err(|_| GitError::Empty)?
 }

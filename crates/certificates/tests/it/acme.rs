@@ -60,7 +60,7 @@ async fn start_ca() -> (AcmeSettings, Arc<Mutex<Vec<Value>>>) {
         .route("/account", post(([("location", "account-url")], "{}")))
         .route("/order", post(order))
         .route("/ari/{id}", get(([("retry-after", "21600")], Json(window))));
-    tokio::spawn(async { axum::serve(listener, router).await });
+    stack_spawn::spawn(async { axum::serve(listener, router).await });
     let root = x509::public_part(&x509::new_ca("root", Timestamp(1 << 40)).unwrap());
     (
         AcmeSettings {

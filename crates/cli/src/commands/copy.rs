@@ -215,7 +215,7 @@ async fn receive(
     read: impl FnOnce(Archive) -> io::Result<()> + Send + 'static,
 ) -> Result<(), Failure> {
     let (sender, pieces) = mpsc::channel(QUEUED_CHUNKS);
-    let reading = tokio::task::spawn_blocking(move || read(Archive { pieces, current: io::Cursor::default() }));
+    let reading = stack_spawn::spawn_blocking(move || read(Archive { pieces, current: io::Cursor::default() }));
     let mut broken = None;
     while let Some(piece) = archive.next().await {
         let piece = piece.map(Into::into).map_err(|error| io::Error::other(chain(&error)));

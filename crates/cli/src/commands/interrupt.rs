@@ -8,7 +8,7 @@ use crate::output;
 /// From now on, says so before the process ends by that signal.
 pub(super) fn explain_release(stack: &str) {
     let (Ok(mut interrupts), stack) = (signal(SignalKind::interrupt()), stack.to_owned()) else { return };
-    tokio::spawn(async move {
+    stack_spawn::spawn(async move {
         interrupts.recv().await;
         output::warning(&format!("interrupted, but the release of {stack} goes on"));
         output::hint(&format!("`stack rollout status {stack}` shows it; `stack rollout abort {stack}` rolls it back"));

@@ -99,7 +99,7 @@ mod tests {
         // With capacity 1, a merge that drained one task first would deadlock.
         let of = |times: Vec<u64>, name: &'static str| {
             let (sender, receiver) = mpsc::channel(1);
-            tokio::spawn(async move {
+            stack_spawn::spawn(async move {
                 for times in times.chunks(3) {
                     let mut block = LogBlock::with_capacity(TaskId::from_bits(1), 0);
                     times.iter().for_each(|&time| block.push(time, OutputStream::Stdout, name, false));

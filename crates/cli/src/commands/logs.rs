@@ -117,7 +117,7 @@ async fn show(
     for task in &tasks {
         let (sender, receiver) = mpsc::channel(READ_AHEAD_BLOCKS);
         let (client, id, query) = (client.clone(), task.id, query.clone());
-        readers.push(tokio::spawn(async move { send_blocks(&client, id, &query, &sender).await }));
+        readers.push(stack_spawn::spawn(async move { send_blocks(&client, id, &query, &sender).await }));
         receivers.push(receiver);
     }
     let mut shown = Shown { speakers: tasks.iter().map(TaskLabels::of).collect(), printer };

@@ -92,7 +92,7 @@ async fn listen(listener: TcpListener, port: u16, target: Arc<Target>) {
             continue;
         };
         let target = Arc::clone(&target);
-        tokio::spawn(async move {
+        stack_spawn::spawn(async move {
             let carried = match target.connect(port).await {
                 Ok(conversation) => carry(connection, conversation).await,
                 Err(failure) => {

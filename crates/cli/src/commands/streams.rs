@@ -185,7 +185,7 @@ fn send_input(to: &Sender<Frame>, mut keys: Option<DetachKeys>) {
 
 fn follow_size(to: Sender<Frame>) -> Result<(), Failure> {
     let mut changes = signal(SignalKind::window_change())?;
-    tokio::spawn(async move {
+    stack_spawn::spawn(async move {
         while changes.recv().await.is_some() {
             let Some(size) = terminal_size() else { continue };
             if to.send(Frame::Resize(size)).await.is_err() {
@@ -202,10 +202,12 @@ fn follow_signals(to: Sender<Frame>, pass_on: bool) -> Result<tokio::sync::onesh
     for which in FORWARDED_SIGNALS {
         let mut signals = signal(SignalKind::from_raw(which as i32))?;
         let sender = sender.clone();
-        tokio::spawn(async move { while signals.recv().await.is_some() && sender.send(which as i32).await.is_ok() {} });
+        stack_spawn::spawn(async move {
+            while signals.recv().await.is_some() && sender.send(which as i32).await.is_ok() {}
+        });
     }
     let (end, ended) = tokio::sync::oneshot::channel();
-    tokio::spawn(async move {
+    stack_spawn::spawn(async move {
         let mut receiver = receiver;
         let mut last = None;
         while let Some(number) = receiver.recv().await {

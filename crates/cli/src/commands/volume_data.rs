@@ -80,7 +80,7 @@ impl Destination {
             }
             Ok(self)
         };
-        tokio::task::spawn_blocking(write).await.map_err(io::Error::other)?
+        stack_spawn::spawn_blocking(write).await.map_err(io::Error::other)?
     }
 
     pub fn finish(&mut self) -> io::Result<()> {

@@ -16,8 +16,8 @@ use stack_api::session::{
     NetworksRequest, NetworksResponse,
 };
 use stack_api::views::Written;
-use stack_controller::store::now;
 use stack_model::{DesiredState, NodeId, Phase, Report, TaskStatus};
+use stack_store::now;
 
 const POLL_TIMEOUT: Duration = Duration::from_secs(40);
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);

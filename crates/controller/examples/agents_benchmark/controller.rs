@@ -6,10 +6,11 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use stack_controller::{NodeIdentity, Tuning};
+use stack_identity::NodeIdentity;
 use stack_model::Digest;
 use stack_model::access::{Grant, UserKind};
 use stack_planner::access::AccessChange;
+use stack_store::Tuning;
 use tokio_util::sync::CancellationToken;
 
 use crate::support::start_with;

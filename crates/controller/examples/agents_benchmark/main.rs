@@ -25,8 +25,10 @@ use rustls::pki_types::pem::PemObject as _;
 use serde_json::{Value, json};
 use stack_api::token::AccessToken;
 use stack_api::{Client, Endpoint, routes};
-use stack_controller::{FirstHost, JoinTarget, NodeIdentity, Tuning, bootstrap, join_cluster};
+use stack_controller::{FirstHost, bootstrap, join_cluster};
+use stack_identity::{JoinTarget, NodeIdentity};
 use stack_model::{Digest, NodeDescription};
+use stack_store::Tuning;
 use tokio::task::JoinHandle;
 
 use self::agent::Agent;
@@ -105,7 +107,10 @@ impl Cluster {
             let client =
                 Client::new(Endpoint::Controllers(addresses.to_vec()), Some(&identity.client_identity())).unwrap();
             let running = Arc::new(AtomicUsize::new(0));
-            (tokio::spawn(Agent { node: identity.node, client, running: Arc::clone(&running) }.run(heartbeat)), running)
+            (
+                stack_spawn::spawn(Agent { node: identity.node, client, running: Arc::clone(&running) }.run(heartbeat)),
+                running,
+            )
         };
         let agents = futures::stream::iter(0..agents).map(start_agent).buffer_unordered(CLIENTS).collect().await;
         tokio::time::sleep(heartbeat * 2).await;
@@ -199,7 +204,7 @@ async fn serve() {
         .await;
     cluster.until_running(TASKS, Instant::now()).await;
     println!("{}", cluster.token.reveal());
-    tokio::task::spawn_blocking(|| std::io::read_to_string(std::io::stdin())).await.unwrap().unwrap();
+    stack_spawn::spawn_blocking(|| std::io::read_to_string(std::io::stdin())).await.unwrap().unwrap();
 }
 
 #[tokio::main]

@@ -7,10 +7,10 @@ use std::time::{Duration, Instant};
 
 use futures::future::BoxFuture;
 use stack_controller::http::listener;
-use stack_controller::{
-    Controller, ControllerConfig, Credentials, ImageResolver, NodeIdentity, ResolveImageError, Tuning,
-};
+use stack_controller::{Controller, ControllerConfig, ImageResolver, ResolveImageError};
+use stack_identity::{Credentials, NodeIdentity};
 use stack_model::{Digest, RegistryCredential};
+use stack_store::Tuning;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
@@ -49,14 +49,14 @@ pub async fn start_with(
         state_directory: directory.to_owned(),
         credentials: Arc::clone(&credentials),
         address: None,
-        clock: Arc::new(stack_controller::store::now),
+        clock: Arc::new(stack_store::now),
         tuning,
         resolver: Arc::new(NoRegistry),
     };
     let controller = Controller::start(config).await.unwrap();
     let (router, stop) = (controller.router(), stop.clone());
     let listener = TcpListener::bind(address).await.unwrap();
-    tokio::spawn(async move { listener::serve_tls(listener, &credentials, router, stop).await.unwrap() });
+    stack_spawn::spawn(async move { listener::serve_tls(listener, &credentials, router, stop).await.unwrap() });
     controller
 }
 

@@ -13,11 +13,11 @@ use stack_model::{Contents, Timestamp};
 use stack_planner::State;
 use stack_planner::volumes::copies::current_nodes;
 use stack_planner::volumes::{Volume, tasks};
+use stack_store::ProposeError;
 
 use super::Control;
 use super::driver::{Next, Pass, Step};
 use super::jobs::Jobs;
-use crate::store::ProposeError;
 
 /// Schedules rarely change.
 const MIN_CHECK_INTERVAL: Duration = Duration::from_secs(5);

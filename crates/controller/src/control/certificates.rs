@@ -16,12 +16,12 @@ use stack_planner::ingress::certificates::{
 };
 use stack_planner::ingress::{AcmeAccount, IngressChange};
 use stack_planner::{Command, Rejected, State};
+use stack_store::{ProposeError, Store};
 use tokio::sync::{Mutex, Semaphore};
 
 use super::driver::{Next, Pass, Step};
 use super::jobs::Jobs;
 use super::{Control, RETRY, proxies};
-use crate::store::{ProposeError, Store};
 
 /// For each issuer and challenge, so that none delays another. Most of them wait.
 const MAX_OPEN_JOBS: usize = 64;

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use stack_faults::Backoff;
+use stack_faults::{LogDecision, LogThrottle};
 use stack_leader::{Decision, Now, PureStep};
 use stack_model::node::PROTOCOL_0_4;
 use stack_model::{Milliseconds, Timestamp};
@@ -17,7 +18,6 @@ use stack_planner::{Command, State};
 use tokio::task::JoinSet;
 
 use super::Control;
-use crate::log_throttle::{LogDecision, LogThrottle};
 
 /// Short, because healing waits for it after the return of a quorum.
 const ERROR_BACKOFF: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(2));
@@ -163,7 +163,7 @@ async fn repeat(name: &'static str, mut step: impl Step, control: Control) {
 pub(super) async fn compute<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, tokio::task::JoinError> {
-    tokio::task::spawn_blocking(work).await.map_err(super::jobs::resume_panic)
+    stack_spawn::spawn_blocking(work).await.map_err(super::jobs::resume_panic)
 }
 
 impl Control {

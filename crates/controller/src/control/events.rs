@@ -8,10 +8,10 @@ use parking_lot::{Mutex, MutexGuard};
 use stack_impact::events;
 use stack_model::event::Event;
 use stack_model::node::PROTOCOL_0_3;
+use stack_store::Store;
 use tokio::sync::watch;
 
 use super::event_files::{self, Segment};
-use crate::store::Store;
 
 /// The route on which a controller gives its events to another one.
 pub(crate) const PEER_EVENTS: &str = "/internal/events";
@@ -91,7 +91,7 @@ impl Recent {
         let mut updates = self.watch();
         loop {
             let recent = std::sync::Arc::clone(self);
-            let _ = tokio::task::spawn_blocking(move || recent.save()).await;
+            let _ = stack_spawn::spawn_blocking(move || recent.save()).await;
             tokio::time::sleep(SAVE_INTERVAL).await;
             // The sender lives as long as `self`.
             let _ = updates.changed().await;

@@ -29,6 +29,7 @@ use stack_api::session::Life;
 use stack_leader::{CaRotation, images};
 use stack_model::{NodeId, Report};
 use stack_planner::{Applied, Command};
+use stack_store::{MAX_COMMAND, ProposeError, Store};
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
@@ -40,7 +41,6 @@ use self::pace::Pace;
 use self::sources::Sources;
 use self::wakeups::Wakeups;
 use crate::metrics::Metrics;
-use crate::store::{MAX_COMMAND, ProposeError, Store};
 
 /// The delay before a failed proposal is retried.
 const RETRY: Duration = Duration::from_millis(200);
@@ -118,7 +118,7 @@ impl Control {
     ) -> tokio::task::JoinHandle<()> {
         let (followed, steps) = (self.clone(), [steps(), vec![extra]].concat());
         self.inner.step_names.get_or_init(|| steps.iter().map(|step| step.name).collect());
-        tokio::spawn(async move {
+        stack_spawn::spawn(async move {
             tokio::select! {
                 () = followed.clone().follow_leadership(steps, receiver, stop) => {}
                 () = followed.inner.recent.follow(&followed.inner.store) => {}
@@ -126,7 +126,7 @@ impl Control {
                 () = followed.inner.wakeups.follow(&followed.inner.store) => {}
             }
             followed.inner.wakeups.close();
-            let _ = tokio::task::spawn_blocking(move || followed.inner.recent.save()).await;
+            let _ = stack_spawn::spawn_blocking(move || followed.inner.recent.save()).await;
         })
     }
 
@@ -195,7 +195,7 @@ impl Control {
     /// Proposes the waiting reports as one command: at once, or under load after a short time. On a follower, rejects them
     /// instead.
     async fn take_reports(&self, leads: bool, reports: &mut Reports) {
-        let mut log = crate::log_throttle::LogThrottle::default();
+        let mut log = stack_faults::LogThrottle::default();
         let mut pace = Pace::new(self.inner.store.tuning().report_delay);
         while let Some((first, response)) = reports.recv().await {
             if !leads {

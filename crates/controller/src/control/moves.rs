@@ -10,6 +10,7 @@ use stack_api::standby::{HostPromoteRequest, RoundMode, SetAsideRequest};
 use stack_api::volumes::{FetchVolumeRequest, OfferVolumeRequest};
 use stack_api::{ErrorBody, ErrorCode, routes};
 use stack_faults::Backoff;
+use stack_identity::mesh::MeshError;
 use stack_model::node::{PROTOCOL_0_2, PROTOCOL_0_4};
 use stack_model::{Milliseconds, Node, NodeId};
 use stack_planner::plan::volume_steps::{VolumeStep, steps};
@@ -22,7 +23,6 @@ use super::Control;
 use super::driver::{Next, Pass, Step};
 use super::jobs::Jobs;
 use super::standby::Round;
-use crate::mesh::MeshError;
 
 /// The initial backoff after a failed step. It doubles up to [`MAX_BACKOFF`].
 const INITIAL_BACKOFF: Duration = Duration::from_millis(250);

@@ -15,10 +15,10 @@ use stack_model::{Milliseconds, Node, Readiness, Timestamp};
 use stack_planner::alerts::AlertChange;
 use stack_planner::ingress::IngressChange;
 use stack_planner::{Command, State};
+use stack_store::{ProposeError, Store};
 
 use super::Control;
 use super::driver::{Next, Pass, Step};
-use crate::store::{ProposeError, Store};
 
 /// The start of the problem of a host that was not reached.
 pub(crate) const UNREACHABLE: &str = "the state of its proxy is unknown";

@@ -7,9 +7,8 @@ use parking_lot::{Mutex, MutexGuard};
 use stack_impact::watchers::{Affected, affected};
 use stack_model::NodeId;
 use stack_planner::State;
+use stack_store::Store;
 use tokio::sync::watch;
-
-use crate::store::Store;
 
 /// What a long poll waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -9,13 +9,12 @@ use axum::http::{HeaderMap, header};
 use futures::future::{BoxFuture, Shared};
 use futures::{FutureExt as _, StreamExt as _};
 use stack_api::token::AccessToken;
+use stack_identity::{Peer, PeerCertificate, Trust};
 use stack_model::Digest;
 use stack_model::access::{AuthenticationError, Directory, Grant, Principal, Proof};
+use stack_store::{Store, now};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
-
-use crate::identity::{Peer, PeerCertificate, Trust};
-use crate::store::{Store, now};
 
 /// Expiry is checked at least this often, in case the clock is set.
 const MAX_EXPIRY_WAIT: Duration = Duration::from_secs(60);

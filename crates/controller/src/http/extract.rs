@@ -113,21 +113,8 @@ pub struct Body<T>(pub T);
 impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for Body<T> {
     type Rejection = Failure;
 
-    async fn from_request(request: Request, state: &S) -> Result<Self, Failure> {
-        let limit = request.extensions().get::<BodyLimit>().copied();
-        let bytes =
-            Bytes::from_request(request, state).await.map_err(|rejection| match (rejection.status(), limit) {
-                (StatusCode::PAYLOAD_TOO_LARGE, Some(BodyLimit(limit))) => Failure::new(
-                    ErrorCode::TooLarge,
-                    format!("the request exceeds this route's limit of {limit} bytes"),
-                )
-                .with_hint(
-                    "labels, variables, secrets and configs count towards the limit: put large data in an image or \
-                     a volume",
-                ),
-                (StatusCode::PAYLOAD_TOO_LARGE, None) => Failure::new(ErrorCode::TooLarge, rejection.body_text()),
-                _ => Failure::new(ErrorCode::BadRequest, rejection.body_text()),
-            })?;
+    async fn from_request(request: Request, _state: &S) -> Result<Self, Failure> {
+        let bytes = read_body(request).await?;
         // Tracking the path is slower, so only a body that is already known to be invalid is parsed that way.
         serde_json::from_slice(&bytes).map(Self).map_err(|error| {
             let tracked = serde_path_to_error::deserialize::<_, T>(&mut serde_json::Deserializer::from_slice(&bytes));
@@ -135,6 +122,22 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for Body<T> {
             Failure::new(ErrorCode::BadRequest, format!("invalid request body: {reason}"))
         })
     }
+}
+
+/// Not generic, so that it is compiled only once.
+async fn read_body(request: Request) -> Result<Bytes, Failure> {
+    let limit = request.extensions().get::<BodyLimit>().copied();
+    Bytes::from_request(request, &()).await.map_err(|rejection| match (rejection.status(), limit) {
+        (StatusCode::PAYLOAD_TOO_LARGE, Some(BodyLimit(limit))) => {
+            Failure::new(ErrorCode::TooLarge, format!("the request exceeds this route's limit of {limit} bytes"))
+                .with_hint(
+                    "labels, variables, secrets and configs count towards the limit: put large data in an image or \
+                     a volume",
+                )
+        }
+        (StatusCode::PAYLOAD_TOO_LARGE, None) => Failure::new(ErrorCode::TooLarge, rejection.body_text()),
+        _ => Failure::new(ErrorCode::BadRequest, rejection.body_text()),
+    })
 }
 
 /// A query string.

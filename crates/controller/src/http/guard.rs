@@ -12,13 +12,13 @@ use parking_lot::Mutex;
 use rand::Rng as _;
 use stack_api::routes::{self, Route};
 use stack_api::{CONTROLLERS_HEADER, ErrorCode, RENEW_HEADER, REQUEST_ID_HEADER};
+use stack_identity::Peer;
 use stack_routing::Endpoint;
 use tracing::Instrument as _;
 
 use super::connection::{self, Connection, Revocation, Users};
 use super::throttle::Throttle;
 use super::{RAFT, RequestId, unread_body};
-use crate::identity::Peer;
 use crate::service::views::controller_addresses;
 use crate::service::{Actor, Context, Failure, Remote, ServiceLayer, access};
 

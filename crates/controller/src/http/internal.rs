@@ -4,9 +4,9 @@ use axum::Json;
 use axum::body::Bytes;
 use axum::extract::State;
 use stack_model::event::Event;
+use stack_store::{Forwarded, ReadIndex, Store};
 
 use crate::service::{Failure, ServiceLayer};
-use crate::store::{Forwarded, ReadIndex, Store};
 
 pub(super) async fn propose(State(store): State<Store>, payload: Bytes) -> Result<Json<Forwarded>, Failure> {
     if !store.is_leader() {

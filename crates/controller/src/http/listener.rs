@@ -12,6 +12,8 @@ use hyper_util::server::conn::auto;
 use hyper_util::service::TowerToHyperService;
 use rustls_pki_types::CertificateDer;
 use stack_api::client::{CONNECTION_WINDOW, STREAM_WINDOW};
+use stack_identity::empty_chunks::WithoutEmptyChunks;
+use stack_identity::{Credentials, CredentialsError, Peer, PeerCertificate, Trust};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream, UnixListener};
 use tokio::sync::{Semaphore, watch};
@@ -22,8 +24,6 @@ use tower::util::MapResponse;
 
 use super::connection::Connection;
 use super::guard;
-use crate::empty_chunks::WithoutEmptyChunks;
-use crate::identity::{Credentials, CredentialsError, Peer, PeerCertificate, Trust};
 
 /// The TLS handshake timeout.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);

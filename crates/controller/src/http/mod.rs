@@ -22,7 +22,6 @@ use stack_routing::{BodyLimit, Endpoint, post};
 pub use self::extract::RequestId;
 use crate::control::events::PEER_EVENTS;
 use crate::service::ServiceLayer;
-use crate::store;
 
 /// The default limit of a JSON body.
 const MAX_BODY_BYTES: usize = 4 * 1024 * 1024;
@@ -37,8 +36,8 @@ pub(crate) fn router(service: &ServiceLayer) -> Router {
     let store = service.store();
     let stale = stale_read::Old::new(store.clone(), public_routes(&service.with_stale_reads()));
     let internal = Router::new()
-        .route(store::PROPOSE, post(internal::propose).layer(DefaultBodyLimit::max(store::MAX_COMMAND)))
-        .route(store::READ_INDEX, post(internal::read_index));
+        .route(stack_store::PROPOSE, post(internal::propose).layer(DefaultBodyLimit::max(stack_store::MAX_COMMAND)))
+        .route(stack_store::READ_INDEX, post(internal::read_index));
     let events = Router::new().route(PEER_EVENTS, post(internal::events)).with_state(service.clone());
     let internal = guard::protect(internal.with_state(store.clone()).merge(events), INTERNAL, Some(service.clone()));
     let raft = guard::protect(store.raft_router(), RAFT, Some(service.clone()));

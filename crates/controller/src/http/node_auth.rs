@@ -11,11 +11,11 @@ use stack_api::session::{
     NetworksRequest, RegisterRequest, RegistryRequest, RoleRequest,
 };
 use stack_api::{ErrorCode, operation};
+use stack_identity::Peer;
 use stack_model::{HostState, NodeId, Report};
 use stack_routing::Reads;
 
 use super::extract::{Body, Query};
-use crate::identity::Peer;
 use crate::service::Failure;
 
 /// A request that contains the sender's node id.

@@ -7,6 +7,7 @@ use stack_api::operation::Operation;
 use stack_api::routes::operations as api;
 use stack_model::shipping::MAX_LISTING_BYTES;
 use stack_routing::{Endpoint, handle};
+use stack_store::MAX_COMMAND;
 
 use super::extract::{Body, FrameStream, Headers, Named, Query, Raw, Timeout, Upload};
 use super::node_auth::{OwnBody, OwnQuery};
@@ -15,7 +16,6 @@ use crate::service::{
     ingress, jobs, networks, nodes, one_off, proxy, rebalance, registry, releases, roles, secrets, session, sharing,
     shipping, stacks, standby, task_streams, tasks, usage, usage_history, users, volume_backups, volume_data, volumes,
 };
-use crate::store::MAX_COMMAND;
 
 /// The body limit for build requests, which include the Dockerfile and secrets.
 const MAX_BUILD_BYTES: usize = 32 * 1024 * 1024;

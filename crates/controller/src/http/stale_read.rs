@@ -14,13 +14,13 @@ use futures::future::join_all;
 use parking_lot::Mutex;
 use stack_api::routes;
 use stack_api::stale_read::{OLD_STATE_HEADER, StaleRead};
+use stack_identity::Peer;
+use stack_store::{READ_INDEX, Store};
 use tower::ServiceExt as _;
 
 use super::RequestId;
 use super::connection::Connection;
-use crate::identity::Peer;
 use crate::service::Failure;
-use crate::store::{READ_INDEX, Store};
 
 /// How long to wait for quorum. An election takes less.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(2);

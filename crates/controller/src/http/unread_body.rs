@@ -57,7 +57,7 @@ impl Rest {
     /// Drains the rest in the background while the response is sent.
     pub(super) fn discard(self) {
         let Some(mut body) = self.0.filter(|body| !body.is_end_stream()) else { return };
-        tokio::spawn(tokio::time::timeout(DRAIN_TIMEOUT, async move {
+        stack_spawn::spawn(tokio::time::timeout(DRAIN_TIMEOUT, async move {
             let mut left = MAX_DRAIN_BYTES;
             while let Some(Ok(frame)) = body.frame().await {
                 left = left.saturating_sub(frame.data_ref().map_or(0, Bytes::len));

@@ -5,16 +5,16 @@ use std::sync::Arc;
 
 use stack_api::ErrorCode;
 use stack_api::routes::{self, Caller, Route};
+use stack_identity::Peer;
 use stack_model::access::{AccessDocument, Directory, Principal};
 use stack_model::{NodeId, NodeRole};
 use stack_planner::access::AccessChange;
 use stack_planner::{Change, Command};
+use stack_store::Store;
 
 use super::authentication::authenticate;
 use super::permissions::authorize_permission;
 use super::{Failure, Remote, session};
-use crate::identity::Peer;
-use crate::store::Store;
 
 /// The caller of an operation.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -369,7 +369,7 @@ pub(super) fn require_on_nodes(state: &State, required: MinProtocol) -> Result<(
 
 /// Requires every controller to support an operation that involves them but proposes no command.
 pub(super) fn require_on_controllers(state: &State, required: MinProtocol) -> Result<(), Failure> {
-    Ok(crate::store::check_protocol(state, required)?)
+    Ok(stack_store::check_protocol(state, required)?)
 }
 
 /// A new controller must be able to read the state that exists already.

@@ -54,7 +54,7 @@ fn receivers(context: &Context, alerts: &Alerts) -> Vec<ReceiverView> {
 
 pub async fn status(context: &Context) -> Result<StatusView, Failure> {
     let (state, context) = (context.read().await?, context.clone());
-    let view = tokio::task::spawn_blocking(move || status_view(&context, &state)).await;
+    let view = stack_spawn::spawn_blocking(move || status_view(&context, &state)).await;
     view.map_err(|error| Failure::new(ErrorCode::Internal, error.to_string()))
 }
 

@@ -9,19 +9,19 @@ use std::time::{Duration, Instant};
 use parking_lot::{Mutex, MutexGuard};
 use stack_api::access::AuditQuery;
 use stack_api::routes::Route;
+use stack_identity::Peer;
 use stack_model::StackName;
 use stack_model::access::ObjectKind;
 use stack_model::audit::{AuditEntry, AuditKind};
 use stack_model::node::PROTOCOL_0_3;
 use stack_planner::access::owners;
 use stack_planner::{Command, protocol};
+use stack_store::Store;
 use tokio::sync::{Notify, watch};
 
 use super::authentication::QUORUM_TIMEOUT;
 use super::stacks::stack_name;
 use super::{Actor, Context, Failure, admission};
-use crate::identity::Peer;
-use crate::store::Store;
 
 const MAX_QUEUED: usize = 2_000;
 const MAX_BATCH: usize = 500;

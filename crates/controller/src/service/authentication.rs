@@ -5,15 +5,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use stack_api::ErrorCode;
+use stack_identity::{Peer, PeerCertificate};
 use stack_model::Timestamp;
 use stack_model::access::{AuthenticationError, Directory, Principal, Proof, UserKind};
 use stack_model::node::PROTOCOL_0_3;
 use stack_planner::Command;
 use stack_planner::access::AccessChange;
+use stack_store::now;
 
 use super::{Actor, Context, Failure};
-use crate::identity::{Peer, PeerCertificate};
-use crate::store::now;
 
 /// How long a denial waits for the newest state, and an adoption for its commit.
 pub(super) const QUORUM_TIMEOUT: Duration = Duration::from_secs(2);

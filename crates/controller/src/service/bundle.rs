@@ -59,7 +59,7 @@ pub async fn collect(context: &Context) -> Result<BundleView, Failure> {
     parts.push(part("volumes", volumes::list(context, VolumesQuery::default()).await));
     // The views may be newer than the first state.
     let latest = context.store.state();
-    let redacted = tokio::task::spawn_blocking(move || {
+    let redacted = stack_spawn::spawn_blocking(move || {
         let (redactor, mut bundle) = (Redactor::of(&latest), BundleView::default());
         for (name, view) in parts {
             match view {

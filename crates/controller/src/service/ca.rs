@@ -2,6 +2,7 @@
 
 use rand::Rng as _;
 use stack_api::access::{AccessRequest, AccessResponse, CaView};
+use stack_identity::JoinToken;
 use stack_model::Readiness;
 use stack_model::node::PROTOCOL_0_3;
 use stack_planner::access::ca::{self, NewCa, NodeCertificate};
@@ -11,7 +12,6 @@ use stack_planner::{Command, Secret, State};
 use super::session::{long_poll, only_the_leader};
 use super::{Context, Failure, cluster, secrets};
 use crate::control::wakeups::Scope;
-use crate::identity::JoinToken;
 
 fn view(state: &State) -> CaView {
     let outdated = |is_down| {

@@ -5,15 +5,15 @@ use stack_api::ErrorCode;
 use stack_api::access::TemporaryTokenRequest;
 use stack_api::bodies::{CertificateRequest, CertificateResponse, JoinRequest, JoinResponse, SetRegistryRequest};
 use stack_api::views::{ClusterView, RegistryView, TokensView, Written};
+use stack_identity::authority;
+use stack_identity::token::{JoinToken, same_token};
+use stack_identity::{CertificateAuthority, Subject};
 use stack_model::{NodeRole, registry_name};
 use stack_planner::access::{AccessChange, ca};
 use stack_planner::{ClusterIdentity, Command, Secret, State};
 use time::OffsetDateTime;
 
 use super::{Context, Failure, admission, views};
-use crate::identity::authority;
-use crate::identity::token::{JoinToken, same_token};
-use crate::identity::{CertificateAuthority, Subject};
 
 fn identity(state: &State) -> Result<&ClusterIdentity, Failure> {
     state.identity.as_ref().ok_or_else(|| {

@@ -9,11 +9,11 @@ use stack_api::examination::{
     ExaminationView, ExamineRequest, ExaminedHost, ExaminedNode, ExaminedPath, Finding, HostExamination, Verdict,
 };
 use stack_api::{ErrorCode, routes};
+use stack_identity::mesh::with_request_id;
 use stack_model::{Node, NodeId, Readiness, Timestamp};
+use stack_store::{clock, now};
 
 use super::{Context, Failure, doctor_volumes, ingress_checks};
-use crate::mesh::with_request_id;
-use crate::store::{clock, now};
 
 /// The checks take about three seconds.
 const HOST_TIMEOUT: Duration = Duration::from_secs(20);

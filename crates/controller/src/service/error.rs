@@ -3,12 +3,12 @@
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use stack_api::{ErrorBody, ErrorCode};
+use stack_identity::IssueError;
+use stack_identity::mesh::MeshError;
 use stack_planner::Rejected;
+use stack_store::{ProposeError, ReadError};
 
 use super::images::ResolveImageError;
-use crate::identity::IssueError;
-use crate::mesh::MeshError;
-use crate::store::{ProposeError, ReadError};
 
 /// An error response.
 #[derive(Debug, Clone)]

@@ -6,10 +6,10 @@ use http::{HeaderValue, Method, header};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use stack_api::{ErrorBody, ErrorCode};
+use stack_identity::mesh::with_request_id;
 use stack_model::Node;
 
 use super::{Context, Failure};
-use crate::mesh::with_request_id;
 
 /// A request without a body.
 pub(super) async fn call<A: DeserializeOwned>(

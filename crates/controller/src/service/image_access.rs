@@ -339,7 +339,7 @@ pub(super) async fn respond(
     proof: &Proof,
     access: RegistryAccess,
 ) -> Result<RegistryAnswer, Failure> {
-    let principal = match context.store.state().access.directory.authenticate(proof, crate::store::now()) {
+    let principal = match context.store.state().access.directory.authenticate(proof, stack_store::now()) {
         Ok(principal) => Arc::new(principal),
         Err(error) => return Ok(RegistryAnswer::Denied { reason: error.to_string() }),
     };

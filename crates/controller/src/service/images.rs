@@ -9,6 +9,7 @@ use futures::{StreamExt as _, TryStreamExt as _};
 use stack_api::bodies::ImageQuery;
 use stack_api::routes;
 use stack_api::views::{ImageSource, ImageView, ResolvedImage};
+use stack_identity::mesh::with_request_id;
 use stack_model::access::{ObjectKind, Role};
 use stack_model::signature::Signature;
 use stack_model::spec::{PullPolicy, ServiceSpec};
@@ -18,7 +19,6 @@ use stack_planner::{State, images};
 
 use super::signed::{self, KeptContent};
 use super::{Context, Deadline, Failure};
-use crate::mesh::with_request_id;
 
 /// The timeout for a host to list its images.
 const HOST_TIMEOUT: Duration = Duration::from_secs(3);

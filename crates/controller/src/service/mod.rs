@@ -9,7 +9,7 @@
 //! | authorisation | [`access`], `permissions`, `confinement` | may this actor propose this command, with this content? |
 //! | validation | `validation` | are its values valid? |
 //! | admission | `admission` | is it safe in the current state, and can all hosts read it? |
-//! | proposal | `crate::store` | is it within the size limits, and can all controllers read it? Then Raft |
+//! | proposal | `stack_store` | is it within the size limits, and can all controllers read it? Then Raft |
 
 pub mod access;
 mod admission;
@@ -82,6 +82,7 @@ use stack_api::routes::{Caller, Route};
 use stack_api::views::Written;
 use stack_model::{NodeId, Origin, StackName};
 use stack_planner::{Applied, Command, State};
+use stack_store::Store;
 
 pub use self::access::Actor;
 use self::audit::Auditor;
@@ -92,7 +93,6 @@ pub use self::images::{ImageResolver, ResolveImageError};
 pub use self::signed::KeptContent;
 use self::signed::Verified;
 use crate::control::Control;
-use crate::store::Store;
 
 /// The entry point to a controller's operations. Cheap to clone.
 #[derive(Clone)]

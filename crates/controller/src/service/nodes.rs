@@ -11,19 +11,19 @@ use stack_api::routes::operations;
 use stack_api::session::LeavingRequest;
 use stack_api::views::{CheckedView, ImageView, NodeView, PullLine, RemovedNodeView};
 use stack_api::{ErrorCode, routes};
+use stack_identity::mesh::with_request_id;
 use stack_impact::drain_progress::{self, Stage, Unfinished};
 use stack_impact::removal::Loss;
 use stack_model::node::PROTOCOL_0_2;
 use stack_model::{Node, NodeId, Readiness};
 use stack_planner::{Applied, Command};
+use stack_store::membership::survives_removal;
+use stack_store::raft::types::RaftId;
 
 use super::cluster_images::credentials;
 use super::proxy::{self, Forwarded, Proxied};
 use super::session::only_the_leader;
 use super::{Context, Failure, views};
-use crate::mesh::with_request_id;
-use crate::raft::types::RaftId;
-use crate::store::membership::survives_removal;
 
 /// The timeout for notifying a removed host.
 const NOTIFY_TIMEOUT: Duration = Duration::from_secs(5);

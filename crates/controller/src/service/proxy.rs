@@ -8,10 +8,10 @@ use http::{HeaderMap, HeaderValue, Method, header};
 use serde::Serialize;
 use stack_api::operation::Operation;
 use stack_api::routes::{self, Route};
+use stack_identity::mesh::with_request_id;
 use stack_model::Node;
 
 use super::{Context, Failure, hosts};
-use crate::mesh::with_request_id;
 
 /// The parts of a request that are forwarded to the host.
 pub struct Forwarded {

@@ -33,7 +33,7 @@ pub async fn begin(context: &Context, request: RebalanceRequest) -> Result<Rebal
     }
     let snapshot = state.clone();
     let choose = move || propose(&snapshot, |key| services.as_ref().is_none_or(|services| services.contains(key)));
-    let Proposal { moves, skipped } = tokio::task::spawn_blocking(choose)
+    let Proposal { moves, skipped } = stack_spawn::spawn_blocking(choose)
         .await
         .map_err(|error| Failure::new(ErrorCode::Internal, format!("cannot choose the moves: {error}")))?;
     let skipped =

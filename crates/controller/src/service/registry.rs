@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use stack_api::ErrorCode;
 use stack_api::session::{KnownManifest, RegistryAnswer, RegistryQuestion, RegistryRequest};
+use stack_identity::Subject;
 use stack_model::node::PROTOCOL_0_3;
 use stack_model::{Digest, shipping};
 use stack_planner::Command;
@@ -15,7 +16,6 @@ use subtle::ConstantTimeEq as _;
 use super::cluster::issue;
 use super::session::only_the_leader;
 use super::{Context, Failure};
-use crate::identity::Subject;
 
 /// A push waits this long for the copies on other hosts.
 const REPLICATION_TIMEOUT: Duration = Duration::from_secs(30);

@@ -6,13 +6,13 @@ use stack_api::ErrorCode;
 use stack_api::changes::SetRoleRequest;
 use stack_api::session::{RoleRequest, RoleResponse, Seat};
 use stack_api::views::Written;
+use stack_identity::Subject;
 use stack_model::{NodeId, NodeRole};
 use stack_planner::Command;
 
 use super::nodes::find_node;
 use super::session::{is_left_behind, left_behind, only_the_leader};
 use super::{Context, Failure, cluster, nodes};
-use crate::identity::Subject;
 
 pub(super) fn seat(state: &stack_planner::State, node: NodeId) -> Seat {
     Seat { raft_id: state.controllers.get(&node).map(|controller| controller.raft_id) }

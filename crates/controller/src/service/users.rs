@@ -9,6 +9,7 @@ use stack_api::access::{
 use stack_api::bodies::{CertificateRequest, CertificateResponse};
 use stack_api::token::AccessToken;
 use stack_api::views::Written;
+use stack_identity::{Subject, authority};
 use stack_model::access::{Credential, Grant, ObjectKind, User, UserKind};
 use stack_model::node::PROTOCOL_0_3;
 use stack_model::{Digest, Milliseconds, Reference, Timestamp};
@@ -17,7 +18,6 @@ use stack_planner::{Command, Rejected, protocol};
 
 use super::images::stored_name;
 use super::{Actor, Context, Failure, admission, cluster, views};
-use crate::identity::{Subject, authority};
 
 /// The hex digits of a credential's digest that are shown as its id.
 const ID_DIGITS: usize = 12;
@@ -40,7 +40,7 @@ impl Context {
     }
 
     fn certificate_expiry(&self) -> Timestamp {
-        crate::store::now() + Milliseconds::from(self.store.tuning().certificate_lifetime)
+        stack_store::now() + Milliseconds::from(self.store.tuning().certificate_lifetime)
     }
 }
 

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use stack_api::ErrorCode;
+use stack_identity::authority::check_name;
 use stack_impact::trust_patterns::check_pattern;
 use stack_model::access::ObjectKind;
 use stack_model::validation::{Violation, validate, validate_network};
@@ -13,7 +14,6 @@ use stack_planner::ingress::IngressChange;
 use stack_planner::{Command, State};
 
 use super::Failure;
-use crate::identity::authority::check_name;
 use crate::signatures::VerifyingKey;
 
 const RESERVED_NAMES: [&str; 8] =

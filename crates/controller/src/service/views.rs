@@ -10,8 +10,7 @@ use stack_model::spec::{PublishedPort, RestartCondition};
 use stack_model::{Node, NodeId, NodeRole, Readiness, ServiceKey, StackName, Task};
 use stack_planner::rollout::published_ports;
 use stack_planner::{Service, Stack, State, UpdateState, is_current, service_status};
-
-use crate::store::membership::Membership;
+use stack_store::membership::Membership;
 
 pub(super) fn count(number: usize) -> u32 {
     u32::try_from(number).unwrap_or(u32::MAX)

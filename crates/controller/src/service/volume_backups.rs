@@ -129,7 +129,7 @@ pub async fn run(context: &Context, name: String) -> Result<LastBackupView, Fail
     schedule_of(&state, &name).ok_or_else(|| no_schedule(&state, &name))?;
     // The host goes on if the client disconnects, so the outcome must still be recorded.
     let (control, volume) = (context.control.clone(), name.clone());
-    let saved = tokio::spawn(async move { control.back_up_now(&volume).await }).await;
+    let saved = stack_spawn::spawn(async move { control.back_up_now(&volume).await }).await;
     let due = saved.map_err(|error| Failure::new(ErrorCode::Internal, error.to_string()))?.map_err(Failure)?;
     // Its replica runs elsewhere by now, so the schedule leaves such a copy out.
     if let Some(node) = irreplaceable(&state, &name).into_iter().find(|node| !state.is_up(*node)) {

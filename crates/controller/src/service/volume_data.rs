@@ -79,7 +79,7 @@ pub async fn restore(
     // If the client disconnects, the restore is cancelled. It is spawned so that the services are restarted nevertheless.
     let disconnected = CancellationToken::new();
     let _client = disconnected.clone().drop_guard();
-    let restored = tokio::spawn(async move {
+    let restored = stack_spawn::spawn(async move {
         context.propose(Command::SetStopped { services: services.clone(), stopped: true, temporary }).await?;
         let replace = async {
             let upload = read_ahead::during(upload, wait_until_stopped(&context, &name, &unaffected)).await?;

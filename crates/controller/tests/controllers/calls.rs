@@ -16,8 +16,8 @@ use stack_api::bodies::RemoveNodeQuery;
 use stack_api::views::{ClusterView, DeployResponse, NodeView, StackDetail, StackView, Written};
 use stack_api::{Client, Endpoint, ErrorBody, ErrorCode, StaleRead, routes};
 use stack_controller::http::listener;
-use stack_controller::mesh::Mesh;
-use stack_controller::{Credentials, NodeIdentity};
+use stack_identity::mesh::Mesh;
+use stack_identity::{Credentials, NodeIdentity};
 use stack_model::Readiness;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
@@ -40,7 +40,7 @@ async fn an_unread_stream_blocks_no_other_stream_or_call() {
         .route("/stall", posting(|_body: Body| std::future::pending::<String>()));
     let stop = CancellationToken::new();
     let (served, token) = (Arc::clone(&credentials), stop.clone());
-    let server = tokio::spawn(async move { listener::serve_tls(network, &served, router, token).await.unwrap() });
+    let server = stack_spawn::spawn(async move { listener::serve_tls(network, &served, router, token).await.unwrap() });
 
     let mesh = Mesh::new(&credentials).unwrap();
     let open = async |path: &str| {
@@ -57,7 +57,7 @@ async fn an_unread_stream_blocks_no_other_stream_or_call() {
     let stalled: Vec<_> = (0..20)
         .map(|_| {
             let mesh = mesh.clone();
-            tokio::spawn(async move {
+            stack_spawn::spawn(async move {
                 let body = reqwest::Body::wrap_stream(endless().await.into_data_stream());
                 mesh.stream(target, http::Method::POST, "/stall", http::HeaderMap::new(), body).await.map(|_| ())
             })

@@ -6,9 +6,10 @@
 use stack_api::bodies::RemoveNodeQuery;
 use stack_api::views::Written;
 use stack_api::{ErrorCode, routes};
-use stack_controller::mesh::MeshError;
 use stack_controller::recovery::{join_again, recover_alone};
-use stack_controller::{JoinTarget, Tuning};
+use stack_identity::JoinTarget;
+use stack_identity::mesh::MeshError;
+use stack_store::Tuning;
 
 use crate::support::{CALL, Host, TIMEOUT, beat, description, label, leader, post, three, tuning, until};
 

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use crate::support::{CALL, Host, label, leader, post, stack, three, tuning, until};
 use stack_api::routes;
 use stack_api::views::{ClusterView, DeployResponse, NodeView, PlanAction, PlanView, StackStatus, Written};
-use stack_controller::Tuning;
+use stack_store::Tuning;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_of_one_keeps_its_state_over_restarts() {
@@ -82,7 +82,7 @@ async fn acknowledged_writes_survive_the_death_of_the_leader() {
         .filter(|at| *at != leads)
         .map(|at| {
             let (client, stop) = (hosts[at].local(), Arc::clone(&stop));
-            tokio::spawn(async move {
+            stack_spawn::spawn(async move {
                 let (mut acknowledged, mut times) = (Vec::new(), Vec::new());
                 for number in 0.. {
                     if stop.load(Ordering::Relaxed) {
@@ -336,7 +336,7 @@ async fn the_clock_of_one_controller_does_not_move_the_clusters_time() {
         hosts[wrong].clock_error.store(HOUR, Ordering::Relaxed);
         label(&hosts[wrong].local(), node, &format!("asked{wrong}")).await.unwrap();
         let time = hosts[wrong].controller().store().state().time;
-        assert!(time.0 < stack_controller::store::now().0 + HOUR / 2, "{time:?}");
+        assert!(time.0 < stack_store::now().0 + HOUR / 2, "{time:?}");
         hosts[wrong].clock_error.store(0, Ordering::Relaxed);
     }
 }
@@ -399,7 +399,7 @@ async fn a_command_is_applied_once_despite_a_leader_failure() {
         let makers: Vec<_> = (0..8)
             .map(|maker| {
                 let client = asked.clone();
-                tokio::spawn(async move {
+                stack_spawn::spawn(async move {
                     let mut made = 0;
                     for number in 0..60 {
                         let name = format!("{round}-{maker}-{number}");

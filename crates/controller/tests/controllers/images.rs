@@ -9,7 +9,8 @@ use stack_api::session::{
 };
 use stack_api::views::DeployResponse;
 use stack_api::{Client, Endpoint, ErrorCode, routes};
-use stack_controller::{JoinTarget, NodeIdentity, join_cluster};
+use stack_controller::join_cluster;
+use stack_identity::{JoinTarget, NodeIdentity};
 use stack_model::{Digest, ManifestSummary, NodeId};
 use stack_planner::Command;
 

@@ -16,13 +16,15 @@ use stack_api::session::{
 };
 use stack_api::views::{DeployResponse, NetworkView, NodeView, StackStatus, TokensView, Written};
 use stack_api::{Client, ClientError, Endpoint, ErrorCode, Identity};
-use stack_controller::identity::authority::{CertificateAuthority, Subject, new_key, request_for};
-use stack_controller::identity::incarnation::{self, Claim};
-use stack_controller::identity::join::{Candidate, join};
-use stack_controller::identity::{JoinError, renewal};
-use stack_controller::{Credentials, JoinClusterError, JoinTarget, NodeIdentity, Tuning, join_cluster};
+use stack_controller::{JoinClusterError, join_cluster};
+use stack_identity::authority::{CertificateAuthority, Subject, new_key, request_for};
+use stack_identity::incarnation::{self, Claim};
+use stack_identity::join::{Candidate, join};
+use stack_identity::{Credentials, JoinTarget, NodeIdentity};
+use stack_identity::{JoinError, renewal};
 use stack_model::{DesiredState, NodeId, NodeRole, Phase, Readiness, Report, TaskStatus, Timestamp};
 use stack_planner::ClusterIdentity;
+use stack_store::Tuning;
 use tempfile::TempDir;
 use time::OffsetDateTime;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -408,7 +410,7 @@ async fn tasks_go_to_live_nodes_and_leave_silent_ones() {
     register(&silent, &host, "two").await;
     let beat = |worker: &Arc<Worker>| {
         let (client, node) = (worker.client(&host), worker.identity.node);
-        tokio::spawn(async move {
+        stack_spawn::spawn(async move {
             loop {
                 let request = HeartbeatRequest { node, life: None };
                 let _: Result<HeartbeatResponse, _> = post(&client, routes::NODE_HEARTBEAT, &[], &request).await;

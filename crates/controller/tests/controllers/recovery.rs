@@ -61,7 +61,7 @@ async fn a_survivor_recovers_and_the_others_learn_of_it() {
 #[tokio::test]
 async fn a_worker_cannot_recover_the_cluster() {
     let host = Host::first(tuning()).await;
-    let worker = stack_controller::NodeIdentity { raft_id: None, ..host.identity.clone() };
+    let worker = stack_identity::NodeIdentity { raft_id: None, ..host.identity.clone() };
     let rejected = recover_alone(host.path(), &worker, host.address).await.unwrap_err();
     assert!(matches!(rejected, RecoverError::Worker), "{rejected}");
 }

@@ -276,7 +276,7 @@ pub async fn attach_socket(
         // Reuse the regular stream handling, and translate to WebSocket messages at the edge.
         let (ours, theirs) = tokio::io::duplex(64 * 1024);
         let (reader, mut writer) = tokio::io::split(ours);
-        let messages = tokio::spawn(carry_messages(socket, theirs));
+        let messages = stack_spawn::spawn(carry_messages(socket, theirs));
         let mut left = AttachEnd::Ended;
         let at = attachment.as_ref().and_then(|attachment| attachment.at);
         let logged = if asked.logs {

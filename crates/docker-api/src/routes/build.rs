@@ -81,7 +81,7 @@ pub async fn build(
     let (events, mut received) = mpsc::channel(LINES);
     let builder = daemon.builder.clone();
     // Dropping the handle cancels the build.
-    let building = AbortOnDropHandle::new(tokio::spawn(async move { builder.build(request, events).await }));
+    let building = AbortOnDropHandle::new(stack_spawn::spawn(async move { builder.build(request, events).await }));
     // A failure before the first event can still be reported with an HTTP status.
     let mut next = received.recv().await;
     if next.is_none() {
@@ -90,7 +90,7 @@ pub async fn build(
     }
     // The channel is bounded, so a client that stops reading blocks its build.
     let (response, receiver) = mpsc::channel::<Value>(LINES);
-    tokio::spawn(async move {
+    stack_spawn::spawn(async move {
         let tell = async {
             let mut transcript = Transcript::default();
             while let Some(event) = next {
@@ -140,7 +140,7 @@ fn with_session(daemon: &Daemon, session: String, asked: BuildRequest) -> Respon
     let BuildRequest { file, names, options, pull, quiet, resources, cache_from, network: _, remote: _ } = asked;
     let ask = SessionBuild { session, file, options, names: names.clone(), pull, resources, cache_from };
     let (buildkit, (response, receiver)) = (daemon.buildkit.clone(), mpsc::channel::<Value>(LINES));
-    tokio::spawn(async move {
+    stack_spawn::spawn(async move {
         let (messages, mut received) = mpsc::channel::<Vec<u8>>(LINES);
         let tell = async {
             while let Some(message) = received.recv().await {

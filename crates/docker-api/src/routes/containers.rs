@@ -130,7 +130,7 @@ impl Daemon {
     /// Like `subjects`, on a blocking thread.
     pub(super) async fn subjects_of(&self, containers: Vec<Container>) -> Result<Vec<Subject>, ApiError> {
         let daemon = self.clone();
-        tokio::task::spawn_blocking(move || daemon.subjects(containers)).await.map_err(|_| ApiError::Interrupted)
+        stack_spawn::spawn_blocking(move || daemon.subjects(containers)).await.map_err(|_| ApiError::Interrupted)
     }
 }
 
@@ -183,7 +183,7 @@ pub async fn inspect(
     let subjects = daemon.subjects_of(vec![container]).await?;
     let subject = subjects.first().ok_or(ApiError::NoSuchContainer { name })?;
     let (engine, shown) = (daemon.engine.clone(), subject.container.clone());
-    let profile = tokio::task::spawn_blocking(move || engine.apparmor_profile(&shown));
+    let profile = stack_spawn::spawn_blocking(move || engine.apparmor_profile(&shown));
     let mut document = encode(subject);
     document.app_armor_profile = Some(profile.await.map_err(|_| ApiError::Interrupted)?);
     if parameters.flag("size") {
@@ -235,7 +235,7 @@ pub async fn stop(
     }
     let engine = daemon.engine.clone();
     // Spawn a task, so that the stop completes even if the client disconnects.
-    tokio::spawn(async move { engine.stop_with(&container.id, signal, grace).await })
+    stack_spawn::spawn(async move { engine.stop_with(&container.id, signal, grace).await })
         .await
         .map_err(|_| ApiError::Interrupted)??;
     Ok(StatusCode::NO_CONTENT)
@@ -250,7 +250,7 @@ pub async fn restart(
     let (signal, grace) = (parameters.signal("signal")?, parameters.grace()?);
     let container = daemon.container(&name)?;
     let engine = daemon.engine.clone();
-    let restarted = tokio::spawn(async move { engine.restart(&container.id, signal, grace).await });
+    let restarted = stack_spawn::spawn(async move { engine.restart(&container.id, signal, grace).await });
     restarted.await.map_err(|_| ApiError::Interrupted)??;
     Ok(StatusCode::NO_CONTENT)
 }
@@ -381,7 +381,7 @@ pub async fn remove(
     let options = RemoveOptions { force: parameters.flag("force"), volumes: parameters.flag("v") };
     let container = daemon.container(&name)?;
     let engine = daemon.engine.clone();
-    let removed = tokio::spawn(async move { engine.remove(&container.id, options).await });
+    let removed = stack_spawn::spawn(async move { engine.remove(&container.id, options).await });
     removed.await.map_err(|_| ApiError::Interrupted)??;
     Ok(StatusCode::NO_CONTENT)
 }

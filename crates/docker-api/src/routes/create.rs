@@ -44,7 +44,7 @@ pub async fn create(
     let creation = {
         let daemon = daemon.clone();
         let work = move || daemon.decide(asked, platform.as_deref(), &overlay, version);
-        tokio::task::spawn_blocking(work).await.map_err(|_| ApiError::Interrupted)??
+        stack_spawn::spawn_blocking(work).await.map_err(|_| ApiError::Interrupted)??
     };
     let id = daemon.make(name, &creation).await?;
     daemon.engine.make_own_volumes(&id).await;
@@ -163,7 +163,7 @@ impl Daemon {
             config.name = Some(name);
             let engine = self.engine.clone();
             // Spawn a task, so that a client disconnect cannot leave the container half-created.
-            let made = tokio::spawn(async move { engine.create(None, config).await });
+            let made = stack_spawn::spawn(async move { engine.create(None, config).await });
             match made.await.map_err(|_| ApiError::Interrupted)? {
                 Ok(id) => return Ok(id),
                 Err(CreateError::NameTaken { .. }) if is_generated && generated < MAX_NAME_ATTEMPTS => {}

@@ -59,7 +59,7 @@ impl Hijack {
         serve: impl FnOnce(Reader, Writer) -> BoxedFuture + Send + 'static,
     ) -> Response {
         if let Some(upgrade) = self.0 {
-            tokio::spawn(async move {
+            stack_spawn::spawn(async move {
                 match upgrade.await {
                     Ok(upgraded) => {
                         let (reader, writer) = halves(upgraded);
@@ -89,11 +89,11 @@ impl Hijack {
         };
         let Some(upgrade) = self.0 else {
             let (ours, theirs) = tokio::io::duplex(64 * 1024);
-            tokio::spawn(conversation(Box::new(tokio::io::empty()), Box::new(ours)));
+            stack_spawn::spawn(conversation(Box::new(tokio::io::empty()), Box::new(ours)));
             let chunks = tokio_util::io::ReaderStream::new(theirs);
             return ([(header::CONTENT_TYPE, content)], Body::from_stream(chunks)).into_response();
         };
-        tokio::spawn(async move {
+        stack_spawn::spawn(async move {
             match upgrade.await {
                 Ok(upgraded) => {
                     let (reader, writer) = halves(upgraded);
@@ -124,7 +124,7 @@ fn halves(upgraded: Upgraded) -> (Reader, Writer) {
 
 /// Drains a client's remaining input in the background, so that the client can read all output.
 pub(super) fn take_rest(mut reader: impl AsyncRead + Send + Unpin + 'static) {
-    tokio::spawn(async move {
+    stack_spawn::spawn(async move {
         // The client may have disconnected, or may never stop sending.
         let _ = tokio::time::timeout(FLUSH_TIMEOUT, tokio::io::copy(&mut reader, &mut tokio::io::sink())).await;
     });

@@ -122,7 +122,7 @@ async fn pull_all(
         .await
         .map_err(|error| pull_error(&reference, error))?;
     let (response, receiver) = mpsc::unbounded_channel();
-    tokio::spawn(async move {
+    stack_spawn::spawn(async move {
         for tag in tags {
             let text = format!("{}:{tag}", reference.name());
             let pulled = async {
@@ -158,7 +158,7 @@ async fn pull(
     let (response, lines_receiver) = mpsc::unbounded_channel();
     let known = daemon.engine.images().get(&reference.to_string()).ok().map(|image| image.digest);
     let name = reference.clone();
-    let work = tokio::spawn(async move {
+    let work = stack_spawn::spawn(async move {
         let reported = |step: PullProgress| {
             // The pull continues if the client has disconnected.
             let _ = sender.send(step);
@@ -177,7 +177,7 @@ async fn pull(
         return Ok(lines(lines_receiver));
     }
     let _ = response.send(beginning);
-    tokio::spawn(async move {
+    stack_spawn::spawn(async move {
         let mut step = first;
         while let Some(now) = step {
             if let Some(line) = step_line(&now) {
@@ -315,7 +315,7 @@ pub(super) async fn save(daemon: Daemon, names: Vec<String>, parameters: &Parame
     check_named_platform(&daemon, &names, parameters)?;
     let saving = blocking(move || Ok(daemon.engine.images().saving(&names)?)).await?;
     let (mut writer, stream) = outgoing(CancellationToken::new());
-    tokio::task::spawn_blocking(move || {
+    stack_spawn::spawn_blocking(move || {
         match saving.write(&mut writer) {
             Ok(()) => {
                 // Ignore the error if the client has disconnected.
@@ -345,7 +345,7 @@ pub(super) fn push(
     // A repository name has no tag to strip.
     let repository = familiar(&reference.name());
     let _ = response.send(status(&format!("The push refers to repository [{repository}]")));
-    tokio::spawn(async move {
+    stack_spawn::spawn(async move {
         let reported = |step: PushProgress| {
             // The push continues if the client has disconnected.
             let _ = response.send(push_line(&step));

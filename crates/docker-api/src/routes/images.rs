@@ -29,7 +29,7 @@ use crate::{Daemon, surface};
 pub(super) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, ApiError> + Send + 'static,
 ) -> Result<T, ApiError> {
-    tokio::task::spawn_blocking(work).await.map_err(|_| ApiError::Interrupted)?
+    stack_spawn::spawn_blocking(work).await.map_err(|_| ApiError::Interrupted)?
 }
 
 /// Rejects unknown filters.

@@ -193,7 +193,7 @@ pub async fn create(
     let (name, settings) = match decode(asked, of)? {
         NewNetwork::Template(name, settings) => {
             let engine = daemon.engine.clone();
-            let made = tokio::spawn(async move { engine.networks().make_template(&name, &settings).await });
+            let made = stack_spawn::spawn(async move { engine.networks().make_template(&name, &settings).await });
             let id = made.await.map_err(|_| ApiError::Interrupted)??.id;
             return Ok((StatusCode::CREATED, Json(NetworkCreateResponse { id, warning: String::new() })));
         }
@@ -218,7 +218,7 @@ pub async fn create(
     }
     let engine = daemon.engine.clone();
     // Spawn a task, so that a client disconnect cannot leave the network half-created.
-    let made = tokio::spawn(async move { engine.networks().make_network(&name, &settings).await });
+    let made = stack_spawn::spawn(async move { engine.networks().make_network(&name, &settings).await });
     let network = made.await.map_err(|_| ApiError::Interrupted)??;
     Ok((StatusCode::CREATED, Json(NetworkCreateResponse { id: network.id, warning: warnings.join("; ") })))
 }
@@ -287,7 +287,7 @@ async fn remove_named(daemon: &Daemon, name: &str) -> Result<StatusCode, ApiErro
         return Ok(StatusCode::NO_CONTENT);
     }
     let engine = daemon.engine.clone();
-    let removed = tokio::spawn(async move { engine.networks().remove_network(&name).await });
+    let removed = stack_spawn::spawn(async move { engine.networks().remove_network(&name).await });
     removed.await.map_err(|_| ApiError::Interrupted)??;
     Ok(StatusCode::NO_CONTENT)
 }

@@ -76,7 +76,7 @@ pub async fn info(
         }
         Ok(Json(document))
     };
-    tokio::task::spawn_blocking(work).await.map_err(|_| ApiError::Interrupted)?
+    stack_spawn::spawn_blocking(work).await.map_err(|_| ApiError::Interrupted)?
 }
 
 /// `GET /events`: streams the events between `since` and `until` as JSON documents.

@@ -49,7 +49,7 @@ impl Daemon {
             let statistics = engine.statistics(&id).unwrap_or_default();
             Sample { time: now(), statistics, host_cpu: host_cpu(&stat, hertz) }
         };
-        tokio::task::spawn_blocking(work).await.unwrap_or_default()
+        stack_spawn::spawn_blocking(work).await.unwrap_or_default()
     }
 }
 
@@ -243,14 +243,14 @@ pub async fn changes(State(daemon): State<Daemon>, Name(name): Name) -> Result<R
         let whole = changes.lock().take();
         // Finish the list only if it was started.
         match whole.filter(|changes| changes.begun.is_none()) {
-            Some(changes) => tokio::task::spawn_blocking(|| changes.finish())
+            Some(changes) => stack_spawn::spawn_blocking(|| changes.finish())
                 .await
                 .unwrap_or_else(|error| Err(io::Error::other(error)))
                 .map_err(ApiError::Changes),
             None => Ok(()),
         }
     };
-    let work = tokio::spawn(work);
+    let work = stack_spawn::spawn(work);
     let json = [(header::CONTENT_TYPE, "application/json")];
     if received.await.is_ok() {
         return Ok((json, Body::from_stream(stream)).into_response());

@@ -27,7 +27,7 @@ async fn blocking<T: Send + 'static>(
     what: String,
     work: impl FnOnce() -> Result<T, RootError> + Send + 'static,
 ) -> Result<T, RootError> {
-    tokio::task::spawn_blocking(work).await.unwrap_or_else(|error| Err(refused(what, true, error)))
+    stack_spawn::spawn_blocking(work).await.unwrap_or_else(|error| Err(refused(what, true, error)))
 }
 
 impl Roots for ImageRoots {

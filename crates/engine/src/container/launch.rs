@@ -194,7 +194,7 @@ impl Launcher {
         let Prepared { plan, .. } = prepared;
         crash_point!("start.files");
         phases.done("files");
-        let groups = tokio::task::spawn_blocking(move || cgroup::make(&plan))
+        let groups = stack_spawn::spawn_blocking(move || cgroup::make(&plan))
             .await
             .map_err(io::Error::other)
             .map_err(failed("create its cgroups"))?;
@@ -266,7 +266,7 @@ impl Launcher {
         let mut failures = Vec::new();
         let groups = cgroups.clone();
         // Kill the processes first: an empty network namespace is destroyed along with its links.
-        let removal = tokio::task::spawn_blocking(move || {
+        let removal = stack_spawn::spawn_blocking(move || {
             cgroup::kill_all(&groups);
             cgroup::remove(&groups)
         });

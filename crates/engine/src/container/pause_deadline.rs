@@ -42,7 +42,7 @@ impl PauseDeadline {
         let (sender, receiver) = watch::channel(until);
         let (confirm, confirmed) = tokio::sync::oneshot::channel();
         // The task outlives a timeout below. A connection that just closed would make a slow shim thaw a later pause of a user.
-        tokio::spawn(async move {
+        stack_spawn::spawn(async move {
             let response = shim.ask(&Request::BeginPause { freezer, timeout_ms }).await;
             let is_begun = response.map(|response| response == Some(Response::Done));
             let needs_end = matches!(is_begun, Ok(true));

@@ -50,7 +50,7 @@ impl Prober {
         let began = Instant::now().checked_sub(running_for).unwrap_or_else(Instant::now);
         let pauses = Arc::new(AtomicU64::new(0));
         let seen = Arc::clone(&pauses);
-        let task = tokio::spawn(async move {
+        let task = stack_spawn::spawn(async move {
             let mut state = initial;
             loop {
                 tokio::time::sleep(state.pause(&settings, began.elapsed())).await;

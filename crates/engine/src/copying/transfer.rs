@@ -53,7 +53,7 @@ pub struct ChunkWriter {
 pub fn outgoing(cancelled: CancellationToken) -> (ChunkWriter, ArchiveStream) {
     let (sender, mut written) = mpsc::channel(PIECES);
     let (out, receiver) = mpsc::channel(1);
-    tokio::spawn(cancelled.run_until_cancelled_owned(async move {
+    stack_spawn::spawn(cancelled.run_until_cancelled_owned(async move {
         while let Some(piece) = written.recv().await {
             if out.send(piece).await.is_err() {
                 return;
@@ -131,7 +131,7 @@ mod tests {
             }
         });
         cancel.cancel();
-        tokio::task::spawn_blocking(move || writing.join().unwrap()).await.unwrap();
+        stack_spawn::spawn_blocking(move || writing.join().unwrap()).await.unwrap();
         let pieces: Vec<_> = stream.collect().await;
         assert!(pieces.last().unwrap().is_err());
     }

@@ -230,7 +230,7 @@ impl Supervisor<'_> {
                 }
             }
         };
-        if let Err(error) = tokio::task::spawn_blocking(work).await {
+        if let Err(error) = stack_spawn::spawn_blocking(work).await {
             tracing::warn!(error = full_text(&error), "could not complete an interrupted change");
         }
     }

@@ -44,7 +44,7 @@ impl Engine {
             let changes = Changes { image: &image, overlay: &record.overlay, ignored };
             Ok(changes.make_step(engine.images(), (&pin, &description))?)
         };
-        tokio::task::spawn_blocking(work).await.map_err(|_| CommitError::Interrupted)?
+        stack_spawn::spawn_blocking(work).await.map_err(|_| CommitError::Interrupted)?
     }
 }
 

@@ -106,7 +106,7 @@ impl Engine {
             if matches!(slot.current(), ContainerState::Running { .. }) {
                 let launcher = self.inner.launcher.clone();
                 let (record, resources) = (record.clone(), resources.clone());
-                let task = tokio::task::spawn_blocking(move || launcher.limit(&record, &resources));
+                let task = stack_spawn::spawn_blocking(move || launcher.limit(&record, &resources));
                 task.await.unwrap_or(Ok(()))?;
             }
             crash_point!("update.limited");
@@ -126,7 +126,7 @@ impl Engine {
     /// The disk usage of a container's writable layer, in bytes. `None` if it does not exist or cannot be read.
     pub async fn own_bytes(&self, id: &ContainerId) -> Option<u64> {
         let upper = self.slot(id)?.record().overlay.upper.clone();
-        tokio::task::spawn_blocking(move || crate::volume::bytes_below(&upper).ok()).await.ok()?
+        stack_spawn::spawn_blocking(move || crate::volume::bytes_below(&upper).ok()).await.ok()?
     }
 
     /// A container's cumulative statistics. `None` if it is not running.
@@ -195,12 +195,12 @@ impl Engine {
     /// Starts a container after a delay, unless it is stopped or removed first.
     pub(super) fn start_later(&self, slot: &Arc<Slot>, data: &mut Data, pause: Duration) {
         let (engine, weak) = (self.clone(), Arc::downgrade(slot));
-        let task = tokio::spawn(async move {
+        let task = stack_spawn::spawn(async move {
             tokio::time::sleep(pause).await;
             let Some(slot) = weak.upgrade() else { return };
             let id = slot.record().id.clone();
             // Spawn a task, so that the start cannot be cancelled halfway.
-            let started = tokio::spawn({
+            let started = stack_spawn::spawn({
                 let (engine, id) = (engine.clone(), id.clone());
                 async move { engine.start_now(&id, true).await }
             });

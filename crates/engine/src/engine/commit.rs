@@ -34,7 +34,7 @@ impl Engine {
     ) -> Result<Image, CommitError> {
         // Use a separate task, so that a cancelled caller does not leave the container paused.
         let (engine, id) = (self.clone(), id.clone());
-        let task = tokio::spawn(async move { engine.commit_now(&id, name, changes, pause).await });
+        let task = stack_spawn::spawn(async move { engine.commit_now(&id, name, changes, pause).await });
         task.await.unwrap_or(Err(CommitError::Interrupted))
     }
 
@@ -74,7 +74,7 @@ impl Engine {
             };
             (commit(), hold)
         };
-        let (outcome, hold) = tokio::task::spawn_blocking(work).await.map_err(|_| CommitError::Interrupted)?;
+        let (outcome, hold) = stack_spawn::spawn_blocking(work).await.map_err(|_| CommitError::Interrupted)?;
         crash_point!("commit.made");
         if let Some(hold) = hold {
             hold.release().await;

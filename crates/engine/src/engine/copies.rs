@@ -63,7 +63,7 @@ mod tests {
         let copies = Arc::new(Copies::default());
         let (one, other) = (copies.share().await, copies.share().await);
         let cancelled = copies.cancelled();
-        let start = tokio::spawn({
+        let start = stack_spawn::spawn({
             let copies = Arc::clone(&copies);
             async move { drop(copies.end(Duration::from_millis(50)).await) }
         });

@@ -230,7 +230,7 @@ impl Files<'_> {
                 }
             };
             let mounts =
-                tokio::task::spawn_blocking(find).await.map_err(|error| failed(std::io::Error::other(error)))??;
+                stack_spawn::spawn_blocking(find).await.map_err(|error| failed(std::io::Error::other(error)))??;
             crash_point!("copy.volumes");
             let plan = ViewPlan {
                 working_dir: record.config.working_dir.clone().filter(|_| record.starts == 0),
@@ -436,7 +436,7 @@ async fn begun<T: Send + 'static>(
     copy: impl Future<Output = Result<(), CopyError>> + Send + 'static,
     received: oneshot::Receiver<Result<T, CopyError>>,
 ) -> Result<T, CopyError> {
-    let copy = tokio::spawn(copy);
+    let copy = stack_spawn::spawn(copy);
     match received.await {
         Ok(begun) => begun,
         // The copy ended before reporting its start.

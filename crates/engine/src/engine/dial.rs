@@ -27,7 +27,7 @@ impl Networking<'_> {
         let loopback = [IpAddr::V4(Ipv4Addr::LOCALHOST), IpAddr::V6(Ipv6Addr::LOCALHOST)];
         let mut last = io::Error::from(io::ErrorKind::ConnectionRefused);
         for address in loopback.into_iter().chain(container.addresses) {
-            let opened = tokio::task::spawn_blocking(move || socket(pid, address)).await;
+            let opened = stack_spawn::spawn_blocking(move || socket(pid, address)).await;
             let socket = match opened.unwrap_or_else(|error| Err(io::Error::other(error))) {
                 Ok(socket) => socket,
                 // The container has exited.

@@ -66,7 +66,7 @@ impl Files<'_> {
             engine.image_mounts().mount_layers(&record)?;
             differences(&record.overlay.upper, &record.overlay.lower, Ignored::default(), &mut report)
         };
-        Some(match tokio::task::spawn_blocking(work).await {
+        Some(match stack_spawn::spawn_blocking(work).await {
             Ok(Ok(())) => Ok(()),
             Ok(Err(Ended::Read(error) | Ended::Callback(error))) => Err(error),
             Err(error) => Err(io::Error::other(error)),

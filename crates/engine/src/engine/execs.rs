@@ -121,7 +121,7 @@ impl Execs<'_> {
         };
         let failed =
             |error| ExecError::Shim { id: container.clone(), what: "save a command", source: io::Error::other(error) };
-        tokio::task::spawn_blocking(work).await.map_err(failed)??;
+        stack_spawn::spawn_blocking(work).await.map_err(failed)??;
         crash_point!("exec.recorded");
         self.remove_expired().await;
         self.engine.inner.execs.lock().insert(id.clone(), exec);
@@ -144,7 +144,7 @@ impl Execs<'_> {
         if forgotten.is_empty() {
             return;
         }
-        let removal = tokio::task::spawn_blocking(move || {
+        let removal = stack_spawn::spawn_blocking(move || {
             for directory in forgotten {
                 match std::fs::remove_dir_all(&directory) {
                     Err(error) if error.kind() != io::ErrorKind::NotFound => {
@@ -183,7 +183,7 @@ impl Execs<'_> {
         }
         // Use a separate task, so that a cancelled caller does not leave a start half done.
         let (engine, slot) = (self.engine.clone(), Arc::clone(&exec));
-        let started = tokio::spawn(async move { engine.execs().start_now(&slot, requested, size).await }).await;
+        let started = stack_spawn::spawn(async move { engine.execs().start_now(&slot, requested, size).await }).await;
         let container = exec.container.clone();
         let result = started.unwrap_or_else(|error| {
             Err(ExecError::Shim { id: container, what: "start the command", source: io::Error::other(error) })
@@ -228,7 +228,7 @@ impl Execs<'_> {
                 })
             }
         };
-        tokio::task::spawn_blocking(work).await.map_err(io::Error::other).map_err(failed("start the helper"))??;
+        stack_spawn::spawn_blocking(work).await.map_err(io::Error::other).map_err(failed("start the helper"))??;
         crash_point!("exec.launch");
         let child =
             spawn_shim(&self.engine.inner.launcher.program, "exec", &directory).map_err(failed("start the helper"))?;
@@ -265,7 +265,7 @@ impl Execs<'_> {
     /// Waits for an exec's process to exit.
     fn supervise_exec(self, exec: Arc<ExecSlot>, mut shim: Shim, child: Option<Child>) {
         let engine = self.engine.clone();
-        tokio::spawn(async move {
+        stack_spawn::spawn(async move {
             let reported = match shim.ask(&Request::Wait).await {
                 Ok(Some(Response::State(State::Exited(record)))) => Some(record),
                 // The helper exited without responding, but may have written an exit record.
@@ -398,7 +398,7 @@ impl Execs<'_> {
 
 /// Reaps a helper that is about to exit.
 fn reap(mut child: Child) {
-    tokio::spawn(async move {
+    stack_spawn::spawn(async move {
         if let Err(error) = child.wait().await {
             tracing::debug!(%error, "could not reap a helper");
         }

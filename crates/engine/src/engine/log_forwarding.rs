@@ -61,7 +61,7 @@ impl LogForwarding<'_> {
             status,
             counters: self.engine.inner.metrics.logs.clone(),
         };
-        tokio::spawn(delivery.run());
+        stack_spawn::spawn(delivery.run());
     }
 
     /// Checks that a container's log server is reachable, if its driver requires that before a start. The start itself

@@ -82,7 +82,7 @@ impl Networking<'_> {
     pub async fn connect(self, id: &ContainerId, endpoint: NetworkEndpoint) -> Result<(), ConnectError> {
         let (engine, task_id) = (self.engine.clone(), id.clone());
         // Use a separate task, so that a cancelled caller does not leave it half done.
-        tokio::spawn(async move { engine.networking().connect_now(&task_id, endpoint).await })
+        stack_spawn::spawn(async move { engine.networking().connect_now(&task_id, endpoint).await })
             .await
             .unwrap_or_else(|error| Err(interrupted(id, error)))
     }
@@ -169,7 +169,7 @@ impl Networking<'_> {
     /// Fails if that is not allowed, or with all teardown steps that failed.
     pub async fn disconnect(self, id: &ContainerId, network: &str) -> Result<(), ConnectError> {
         let (engine, task_id, network) = (self.engine.clone(), id.clone(), network.to_owned());
-        tokio::spawn(async move { engine.networking().disconnect_now(&task_id, &network).await })
+        stack_spawn::spawn(async move { engine.networking().disconnect_now(&task_id, &network).await })
             .await
             .unwrap_or_else(|error| Err(interrupted(id, error)))
     }

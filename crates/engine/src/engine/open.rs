@@ -74,11 +74,11 @@ impl Engine {
         }
         let filters = config.root.join("seccomp");
         crate::seccomp::sweep(&filters).map_err(|source| OpenError::Directory { path: filters.clone(), source })?;
-        let apparmor = tokio::task::spawn_blocking(AppArmor::open)
+        let apparmor = stack_spawn::spawn_blocking(AppArmor::open)
             .await
             .map_err(|error| OpenError::Directory { path: filters.clone(), source: io::Error::other(error) })?;
         let mode = config.selinux;
-        let selinux = tokio::task::spawn_blocking(move || Selinux::open(mode))
+        let selinux = stack_spawn::spawn_blocking(move || Selinux::open(mode))
             .await
             .map_err(|error| OpenError::Directory { path: filters.clone(), source: io::Error::other(error) })??;
         if let Some(label) = selinux.layers_label() {
@@ -132,7 +132,7 @@ async fn label_layers(selinux: &Selinux, places: [PathBuf; 2]) -> Result<(), Rel
     let Some(label) = selinux.layers_label() else { return Ok(()) };
     let work = move || places.iter().try_for_each(|place| relabel(place, &label, false));
     // The task only fails by panicking.
-    tokio::task::spawn_blocking(work).await.unwrap_or(Ok(()))
+    stack_spawn::spawn_blocking(work).await.unwrap_or(Ok(()))
 }
 
 fn make_directory(path: &Path, mode: u32) -> Result<(), OpenError> {

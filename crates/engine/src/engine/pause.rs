@@ -44,7 +44,7 @@ impl Slot {
         }
         let record = self.record();
         let id = record.id.clone();
-        let outcome = tokio::task::spawn_blocking(move || cgroup::freeze(&record.cgroups, frozen)).await;
+        let outcome = stack_spawn::spawn_blocking(move || cgroup::freeze(&record.cgroups, frozen)).await;
         outcome.map_err(io::Error::other).flatten().map_err(|source| PauseError::Kernel { id, source })?;
         crash_point!("pause.frozen");
         Ok(())

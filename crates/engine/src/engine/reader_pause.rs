@@ -104,7 +104,7 @@ impl VolumeData<'_> {
         }
         let (timeout, ended) = (Arc::new(Timeout { limit, deadline }), pause_ended.child_token());
         let (shared_timeout, has_timed_out) = (Arc::downgrade(&timeout), Arc::new(AtomicBool::new(false)));
-        let released = tokio::spawn({
+        let released = stack_spawn::spawn({
             let (engine, slot) = (self.engine.clone(), Arc::clone(&slot));
             let (ended, has_timed_out) = (ended.clone(), Arc::clone(&has_timed_out));
             async move {

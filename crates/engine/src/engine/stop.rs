@@ -150,7 +150,7 @@ impl Engine {
         }
         // Fall back to killing everything in its cgroups.
         let cgroups = record.cgroups.clone();
-        let _ = tokio::task::spawn_blocking(move || cgroup::kill_all(&cgroups)).await;
+        let _ = stack_spawn::spawn_blocking(move || cgroup::kill_all(&cgroups)).await;
         if ended_within(slot, KILL_TIMEOUT).await {
             return Ok(());
         }

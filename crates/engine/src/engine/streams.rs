@@ -135,7 +135,7 @@ impl Engine {
             let filter = launcher.uncompiled_filter_of(&record)?;
             Ok(prepared.runtime_spec(filter.as_ref())?)
         };
-        tokio::task::spawn_blocking(work).await.unwrap_or_else(|error| {
+        stack_spawn::spawn_blocking(work).await.unwrap_or_else(|error| {
             let source = std::io::Error::other(error);
             Err(StartError::Shim { id: id.clone(), what: "prepare the start", source }.into())
         })

@@ -60,12 +60,12 @@ impl Supervisor<'_> {
             data.health = prober.is_some().then_some(initial);
             data.prober = prober;
         }
-        tokio::spawn(async move {
+        stack_spawn::spawn(async move {
             // The response does not matter: the exit record has the status.
             if let Err(error) = shim.ask(&Request::Wait).await {
                 tracing::debug!(%error, "the connection to a shim was lost");
             }
-            let reaper = tokio::spawn(async move {
+            let reaper = stack_spawn::spawn(async move {
                 if let Some(mut child) = child
                     && let Err(error) = child.wait().await
                 {
@@ -116,7 +116,7 @@ impl Supervisor<'_> {
             return;
         }
         let (engine, id, restarts) = (self.engine.clone(), record.id.clone(), Arc::clone(&slot.restarts));
-        tokio::spawn(async move {
+        stack_spawn::spawn(async move {
             let _no_restart = restarts.write().await;
             // Only the Docker API creates such containers, with random ids, so none is reused during the deletion.
             let options = RemoveOptions { force: false, volumes: true };

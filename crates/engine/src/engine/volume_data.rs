@@ -176,7 +176,7 @@ impl VolumeData<'_> {
     #[must_use]
     pub fn archive_copy(directory: tempfile::TempDir, name: String, id: String, form: Form) -> ArchiveStream {
         let (writer, stream) = outgoing(CancellationToken::new());
-        tokio::task::spawn_blocking(move || {
+        stack_spawn::spawn_blocking(move || {
             let written = write_form(&directory.path().join(&name).join("_data"), &id, writer, Reading::Still, form);
             if let Err(error) = written.and_then(|writer| Ok(writer.finish()?)) {
                 tracing::warn!(volume = name, error = stack_faults::full_text(&error), "an archive was aborted");
@@ -198,7 +198,7 @@ impl VolumeData<'_> {
     ) -> Result<ArchiveStream, VolumeDataError> {
         // Use a separate task, so that a disconnecting client does not leave containers paused.
         let (engine, name) = (self.engine.clone(), name.to_owned());
-        let task = tokio::spawn(async move { engine.volume_data().begin_archive(name, consistency, form).await });
+        let task = stack_spawn::spawn(async move { engine.volume_data().begin_archive(name, consistency, form).await });
         task.await.unwrap_or(Err(VolumeDataError::Interrupted))
     }
 
@@ -220,8 +220,8 @@ impl VolumeData<'_> {
         let bytes = Arc::new(AtomicU64::new(0));
         let writer = Counted { writer, bytes: Arc::clone(&bytes) };
         let watched = (consistency != Consistency::Live)
-            .then(|| tokio::spawn(cancelled.clone().run_until_cancelled_owned(watch(bytes, cancelled))));
-        tokio::spawn(async move {
+            .then(|| stack_spawn::spawn(cancelled.clone().run_until_cancelled_owned(watch(bytes, cancelled))));
+        stack_spawn::spawn(async move {
             let work = move || -> Result<(), VolumeDataError> {
                 let reading = if consistency == Consistency::Live { Reading::Live } else { Reading::Still };
                 let Counted { writer, .. } = write_form(&data, &id, writer, reading, form)?;
@@ -231,7 +231,7 @@ impl VolumeData<'_> {
                 drop(alone);
                 Ok(writer.finish().map_err(PackError::Write)?)
             };
-            let outcome = tokio::task::spawn_blocking(work).await.unwrap_or(Err(VolumeDataError::Interrupted));
+            let outcome = stack_spawn::spawn_blocking(work).await.unwrap_or(Err(VolumeDataError::Interrupted));
             watched.inspect(tokio::task::JoinHandle::abort);
             if let Err(error) = outcome {
                 tracing::warn!(volume = name, error = stack_faults::full_text(&error), "an archive was aborted");
@@ -249,7 +249,7 @@ impl VolumeData<'_> {
         archive: &mut (impl AsyncRead + Send + Unpin),
     ) -> Result<(u64, bool), VolumeDataError> {
         let (writer, reader) = channel();
-        let mut work = tokio::task::spawn_blocking(move || crate::volume::verify(reader));
+        let mut work = stack_spawn::spawn_blocking(move || crate::volume::verify(reader));
         let outcome = tokio::select! {
             outcome = &mut work => outcome,
             _ = pump(archive, writer) => work.await,
@@ -319,7 +319,7 @@ impl VolumeData<'_> {
             }
             engine.volumes().replace(&volume, arrival, &labels, generation, origin)
         };
-        let mut restore = tokio::task::spawn_blocking(work);
+        let mut restore = stack_spawn::spawn_blocking(work);
         let outcome = tokio::select! {
             outcome = &mut restore => outcome,
             // If the client disconnects midway, the writer is dropped and the reader fails.

@@ -108,7 +108,7 @@ pub(crate) fn read(
 ) -> LogStream {
     let (sender, receiver) = mpsc::channel(1);
     let lock = names.as_ref().map(|names| Arc::clone(NamesGuard::rwlock(names)));
-    tokio::spawn(async move {
+    stack_spawn::spawn(async move {
         let start = match query.tail {
             Some(count) => tail(&directory, count),
             None => numbers(&directory)

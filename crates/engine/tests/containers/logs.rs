@@ -73,7 +73,7 @@ fn log_forwarding_survives_engine_restart_and_container_exit() {
         let (settings, expected, name) = (config(&place, &host.cgroup), logging(line, "syslog", &options), id.clone());
         // Drop the engine with its runtime, as if it were killed.
         let (at, made) = (place.clone(), settings.clone());
-        let first = tokio::task::spawn_blocking(move || {
+        let first = stack_spawn::spawn_blocking(move || {
             let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().worker_threads(2).build().unwrap();
             runtime.block_on(async {
                 let engine = open(&at, made).await;
@@ -128,7 +128,7 @@ fn log_forwarding_survives_engine_restart_and_container_exit() {
         // The end of its log still arrives after it is removed.
         engine.remove(&id, RemoveOptions::default()).await.unwrap();
         let listener = UnixListener::bind(&path).unwrap();
-        let text = tokio::task::spawn_blocking(move || {
+        let text = stack_spawn::spawn_blocking(move || {
             let (mut stream, _) = listener.accept().unwrap();
             let mut text = String::new();
             stream.read_to_string(&mut text).unwrap();

@@ -328,7 +328,7 @@ async fn removals_run_concurrently_and_do_not_block_untagging() {
     let removals: Vec<_> = going
         .map(|name| {
             let store = store.clone();
-            tokio::spawn(async move { store.remove(&name, &nobody).await })
+            stack_spawn::spawn(async move { store.remove(&name, &nobody).await })
         })
         .collect();
     for removal in removals {

@@ -113,7 +113,7 @@ async fn kills_never_corrupt_the_store_or_leave_garbage() {
             for seed in (first..KILLS).step_by(usize::try_from(AT_ONCE).unwrap()) {
                 let (path, address) = (root.path().to_owned(), address.clone());
                 let moment = Duration::from_micros(next(&mut dice) % 60_000);
-                let killed = tokio::task::spawn_blocking(move || {
+                let killed = stack_spawn::spawn_blocking(move || {
                     let child = start_child(&path, &address, seed);
                     // This sleep varies the kill time; it does not wait for a condition.
                     std::thread::sleep(moment);

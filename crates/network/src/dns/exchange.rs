@@ -41,7 +41,7 @@ impl QueryNamespace {
             Self::Host => make(),
             Self::Namespace(netns) => {
                 let netns = Arc::clone(netns);
-                tokio::task::spawn_blocking(move || in_namespace(&netns, make)).await.map_err(io::Error::other)?
+                stack_spawn::spawn_blocking(move || in_namespace(&netns, make)).await.map_err(io::Error::other)?
             }
         }
     }

@@ -162,7 +162,7 @@ impl Forwarder {
         drop(state);
         let (forwarder, route, asked) = (Arc::clone(self), route.clone(), asked.clone());
         // Use a separate task so that the query continues if the first client goes away.
-        tokio::spawn(async move {
+        stack_spawn::spawn(async move {
             let guard = Finished { forwarder: &forwarder, key };
             let reply = Arc::new(forwarder.ask_all(&route, &asked).await);
             forwarder.lock().cache.put(guard.key.clone(), &reply, Instant::now());

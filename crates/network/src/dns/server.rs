@@ -212,12 +212,12 @@ impl NameServers {
         let [by_udp, by_tcp] = [Arc::clone(&container), Arc::clone(&container)];
         let [first, second] = [Arc::clone(&asking), asking];
         let tasks = [
-            tokio::spawn(async move {
+            stack_spawn::spawn(async move {
                 by_udp.wait_for_names(&first, timeout).await;
                 serve_udp(by_udp, Arc::new(udp)).await;
             })
             .abort_handle(),
-            tokio::spawn(async move {
+            stack_spawn::spawn(async move {
                 by_tcp.wait_for_names(&second, timeout).await;
                 serve_tcp(by_tcp, tcp, max).await;
             })

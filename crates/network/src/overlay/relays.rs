@@ -126,7 +126,7 @@ impl Relays {
         for listener in listeners {
             let listener = tokio::net::TcpListener::from_std(listener)?;
             let (netns, connections) = (Arc::clone(&self.netns), Arc::clone(&connections));
-            tasks.push(tokio::spawn(accept(listener, netns, backends.subscribe(), connections)).abort_handle());
+            tasks.push(stack_spawn::spawn(accept(listener, netns, backends.subscribe(), connections)).abort_handle());
         }
         Ok(Relay { addresses: own.to_vec(), port, backends, listeners: tasks })
     }
@@ -207,7 +207,7 @@ async fn accept(
             }
         };
         let (netns, now) = (Arc::clone(&netns), backends.borrow().clone());
-        tokio::spawn(async move {
+        stack_spawn::spawn(async move {
             if let Err(error) = relay(client, from, &netns, &now).await {
                 tracing::debug!(client = %from, %error, "relayed connection ended");
             }

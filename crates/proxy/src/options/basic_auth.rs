@@ -82,6 +82,6 @@ impl Users {
             verified.lock().extend(CACHE_KEY.as_ref().map(|key| (user.clone(), hmac::sign(key, &password))));
             Some(user)
         };
-        tokio::task::spawn_blocking(verify).await.ok().flatten().ok_or(UNAUTHORIZED)
+        stack_spawn::spawn_blocking(verify).await.ok().flatten().ok_or(UNAUTHORIZED)
     }
 }

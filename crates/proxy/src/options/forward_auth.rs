@@ -128,7 +128,7 @@ impl ForwardAuth {
         }
         let set_cookies = response.headers().get_all(header::SET_COOKIE).iter().cloned().collect();
         // The connection can be reused only after the body.
-        tokio::spawn(async move {
+        stack_spawn::spawn(async move {
             let _lease = lease;
             discard(response.body_mut()).await
         });

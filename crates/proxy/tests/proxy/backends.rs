@@ -30,7 +30,7 @@ async fn a_request_that_no_task_received_goes_to_another_one() {
 async fn only_an_idempotent_request_is_repeated_after_a_task_closed_its_connection() {
     let (listener, address) = listen().await;
     let proxy = Proxy::start(&[address]).await;
-    let response = tokio::spawn(proxy.send("GET /", ""));
+    let response = stack_spawn::spawn(proxy.send("GET /", ""));
     read_until(&mut listener.accept().await.unwrap().0, "\r\n\r\n").await;
     let mut second = listener.accept().await.unwrap().0;
     read_until(&mut second, "\r\n\r\n").await;
@@ -39,7 +39,7 @@ async fn only_an_idempotent_request_is_repeated_after_a_task_closed_its_connecti
     // The proxy closes an idle connection before a server would.
     assert_eq!(crate::harness::read_to_close(&mut second).await, "");
 
-    let response = tokio::spawn(proxy.send("POST /", ""));
+    let response = stack_spawn::spawn(proxy.send("POST /", ""));
     read_until(&mut listener.accept().await.unwrap().0, "\r\n\r\n").await;
     assert_eq!(status(&response.await.unwrap()), "502");
 }
@@ -53,7 +53,7 @@ async fn requests_are_held_for_a_bounded_time_while_no_task_is_ready() {
     proxy.route("/").hold = DEADLINE;
     proxy.update().await;
     wait("no connections", async || proxy.process.status().await.unwrap().unwrap().connections == 0).await;
-    let held = tokio::spawn(proxy.send("POST /", BODY));
+    let held = stack_spawn::spawn(proxy.send("POST /", BODY));
     wait("the request", async || proxy.process.status().await.unwrap().unwrap().connections == 1).await;
     proxy.set_backends(&[echo("new").await.0]);
     proxy.update().await;
@@ -62,7 +62,7 @@ async fn requests_are_held_for_a_bounded_time_while_no_task_is_ready() {
     // A rollback gives the route back to another service.
     proxy.set_backends(&[refusing()]);
     wait("no connections", async || proxy.update().await.connections == 0).await;
-    let held = tokio::spawn(proxy.send("POST /", BODY));
+    let held = stack_spawn::spawn(proxy.send("POST /", BODY));
     wait("the request", async || proxy.update().await.connections == 1).await;
     proxy.route("/").upstream = proxy.upstream(echo("former").await.0);
     proxy.update().await;
@@ -84,7 +84,7 @@ async fn a_held_request_reaches_no_task_that_came_with_other_rules() {
         let mut proxy = Proxy::start(&[address]).await;
         proxy.route("/").hold = DEADLINE;
         proxy.update().await;
-        let held = tokio::spawn(proxy.send("GET /admin", ""));
+        let held = stack_spawn::spawn(proxy.send("GET /admin", ""));
         // The task ends with the request, which has thus been admitted.
         let connection = listener.accept().await.unwrap();
         drop((listener, connection));
@@ -105,7 +105,7 @@ async fn a_held_request_takes_the_form_of_the_route_that_gets_it() {
         let route = proxy.route("/api");
         (route.hold, route.strip_path, route.options.forward_auth) = (DEADLINE, true, Some(auth));
         proxy.update().await;
-        let held = tokio::spawn(proxy.send("POST /api/admin", BODY));
+        let held = stack_spawn::spawn(proxy.send("POST /api/admin", BODY));
         // The check shows that the request has taken the old route.
         let mut check = login.accept().await.unwrap().0;
         read_until(&mut check, "\r\n\r\n").await;
@@ -127,7 +127,7 @@ async fn a_held_request_takes_the_form_of_the_route_that_gets_it() {
 async fn a_draining_task_finishes_its_requests_and_a_lost_one_is_given_up() {
     let ((listener, old), (new, _)) = (listen().await, echo("new").await);
     let mut proxy = Proxy::start(&[old]).await;
-    let (first, second) = (tokio::spawn(proxy.send("GET /", "")), tokio::spawn(proxy.send("GET /", "")));
+    let (first, second) = (stack_spawn::spawn(proxy.send("GET /", "")), stack_spawn::spawn(proxy.send("GET /", "")));
     let mut connections = [listener.accept().await.unwrap().0, listener.accept().await.unwrap().0];
     read_until(&mut connections[0], "\r\n\r\n").await;
     proxy.set_backends(&[new]);
@@ -175,7 +175,7 @@ async fn a_sticky_cookie_selects_the_same_task_on_every_proxy_while_it_is_ready(
 async fn a_post_on_a_lost_task_fails_before_its_timeout() {
     let (listener, address) = listen().await;
     let mut proxy = Proxy::start(&[address]).await;
-    let response = tokio::spawn(proxy.send("POST /", BODY));
+    let response = stack_spawn::spawn(proxy.send("POST /", BODY));
     let _silent = listener.accept().await.unwrap();
     proxy.set_backends(&[]);
     proxy.update().await;

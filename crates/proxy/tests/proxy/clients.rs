@@ -56,7 +56,7 @@ async fn h2load_loses_no_request_while_routes_change_and_the_proxy_is_replaced()
     for (version, flags) in [("2", ["-m", "20"]), ("1.1", ["--h1", "-m1"])] {
         let mut command = h2load(&proxy, &[&flags[..], &["-n", "4000", "-c", "8"]].concat());
         let served = || first.load(Ordering::SeqCst) + second.load(Ordering::SeqCst);
-        let (start, load) = (served(), tokio::spawn(async move { text(&mut command).await }));
+        let (start, load) = (served(), stack_spawn::spawn(async move { text(&mut command).await }));
         for (step, backend) in (1..).zip([two, one, two]) {
             wait("requests", async || load.is_finished() || served() >= start + step * 500).await;
             proxy.set_backends(&[backend]);

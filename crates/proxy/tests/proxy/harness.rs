@@ -192,7 +192,7 @@ pub async fn listen() -> (TcpListener, SocketAddr) {
 
 pub async fn serve(router: Router) -> SocketAddr {
     let (listener, address) = listen().await;
-    tokio::spawn(async { axum::serve(listener, router).await });
+    stack_spawn::spawn(async { axum::serve(listener, router).await });
     address
 }
 

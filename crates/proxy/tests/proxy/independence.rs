@@ -26,7 +26,7 @@ fn endless(chunks: Arc<AtomicUsize>) -> Body {
 async fn client(proxy: &Proxy) -> SendRequest<Body> {
     let (sender, connection) =
         http2::handshake(TokioExecutor::new(), TokioIo::new(proxy.connect().await)).await.unwrap();
-    tokio::spawn(connection);
+    stack_spawn::spawn(connection);
     sender
 }
 
@@ -45,7 +45,7 @@ async fn stalled_streams_in_both_directions_block_no_call() {
     let (mut shared, mut paused) = (client(&proxy).await, Vec::new());
     for _ in 0..12 {
         paused.push(client(&proxy).await.send_request(call("/feed", Body::empty())).await.unwrap());
-        tokio::spawn(shared.send_request(call("/deaf", endless(Arc::clone(&chunks)))));
+        stack_spawn::spawn(shared.send_request(call("/deaf", endless(Arc::clone(&chunks)))));
     }
     wait("full windows", async || {
         sleep(Duration::from_millis(500)).await;
@@ -61,7 +61,7 @@ async fn stalled_streams_in_both_directions_block_no_call() {
 #[tokio::test]
 async fn an_early_response_to_an_upload_arrives() {
     let (listener, address) = listen().await;
-    tokio::spawn(async move {
+    stack_spawn::spawn(async move {
         while let Ok((mut task, _)) = listener.accept().await {
             read_until(&mut task, "\r\n\r\n").await;
             task.write_all(b"HTTP/1.1 413 No\r\nConnection: close\r\nContent-Length: 2\r\n\r\nno").await.unwrap();

@@ -60,7 +60,7 @@ async fn the_right_password_passes_a_queue_of_wrong_ones() {
     proxy.route("/").users = Some([("ann".to_owned(), bcrypt::hash("pw", 8).unwrap())].into());
     proxy.update().await;
     let login = |client: u8, login: &str| {
-        tokio::spawn(
+        stack_spawn::spawn(
             proxy.send("GET /", &format!("X-Forwarded-For: 192.0.2.{client}\r\nAuthorization: Basic {login}\r\n")),
         )
     };

@@ -158,11 +158,11 @@ async fn the_probe_tells_the_listeners_of_nginx_apart() {
     for (index, (parameters, probe, expected)) in cases.into_iter().enumerate() {
         let ((listener, address), socket) = (crate::harness::listen().await, format!("{root}/{index}"));
         wait("nginx", async || UnixStream::connect(&socket).await.is_ok()).await;
-        tokio::spawn(async move {
+        stack_spawn::spawn(async move {
             loop {
                 let (mut client, mut server) =
                     (listener.accept().await.unwrap().0, UnixStream::connect(&socket).await.unwrap());
-                tokio::spawn(async move { tokio::io::copy_bidirectional(&mut client, &mut server).await });
+                stack_spawn::spawn(async move { tokio::io::copy_bidirectional(&mut client, &mut server).await });
             }
         });
         wait(parameters, async || proxy.process.is_mismatch(address, probe.clone()).await == Some(expected)).await;

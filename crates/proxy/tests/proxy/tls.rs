@@ -168,10 +168,10 @@ async fn a_route_for_http1_may_lead_to_a_port_for_http2_only_if_that_speaks_grpc
             let content_type = if request.method() == http::Method::POST { call } else { page };
             http::Response::builder().header("content-type", content_type).body(String::new())
         });
-        tokio::spawn(async move {
+        stack_spawn::spawn(async move {
             let server = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
             loop {
-                tokio::spawn(server.serve_connection(TokioIo::new(listener.accept().await.unwrap().0), respond));
+                stack_spawn::spawn(server.serve_connection(TokioIo::new(listener.accept().await.unwrap().0), respond));
             }
         });
         let proxy = Proxy::start(&[address]).await;

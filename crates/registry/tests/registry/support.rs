@@ -258,7 +258,7 @@ impl TestRegistry {
         let _ = rustls::crypto::ring::default_provider().install_default();
         let identity = identity();
         let router = registry.router().layer(axum::middleware::map_request(admit_certificates));
-        let ended = tokio::spawn(serve(listener, tls(&identity), router, stop.clone()));
+        let ended = stack_spawn::spawn(serve(listener, tls(&identity), router, stop.clone()));
         let client = client().build().unwrap();
         Self { address, registry, catalogue, store, client, identity, settings, root, stop, ended }
     }

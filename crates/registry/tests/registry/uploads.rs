@@ -25,7 +25,7 @@ async fn bytes(served: &TestRegistry, location: &str) -> u64 {
 fn hanging(served: &TestRegistry, location: &str, start: Bytes) -> tokio::task::JoinHandle<()> {
     let pieces = futures::stream::iter([Ok::<_, std::io::Error>(start)]).chain(futures::stream::pending());
     let request = served.request(Method::PATCH, location).body(Body::wrap_stream(pieces));
-    tokio::spawn(async move {
+    stack_spawn::spawn(async move {
         let _ = request.send().await;
     })
 }

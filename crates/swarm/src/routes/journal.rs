@@ -29,7 +29,7 @@ impl Journal {
     pub fn follow(mut states: BoxStream<'static, Arc<State>>) -> Self {
         let journal = Self { past: Arc::default(), coming: broadcast::Sender::new(LAG) };
         let writer = journal.clone();
-        tokio::spawn(async move {
+        stack_spawn::spawn(async move {
             let Some(mut before) = states.next().await else { return };
             while let Some(after) = states.next().await {
                 if after.identity.is_some() && !cluster::is_same(&before, &after) {

@@ -86,7 +86,7 @@ fn respond(
     let (to, blocks) = mpsc::channel(16);
     let framing = if tty { Framing::Raw } else { Framing::Multiplexed };
     let reader = Reader { swarm, request, query, framing, details: parameters.flag("details"), to };
-    tokio::spawn(reader.read_all(service, only));
+    stack_spawn::spawn(reader.read_all(service, only));
     let kind = if tty { "application/vnd.docker.raw-stream" } else { "application/vnd.docker.multiplexed-stream" };
     Ok(([(header::CONTENT_TYPE, kind)], Body::from_stream(ReceiverStream::new(blocks))).into_response())
 }

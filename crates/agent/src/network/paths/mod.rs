@@ -71,5 +71,5 @@ pub(crate) async fn probe(paths: impl Iterator<Item = &Path>) -> io::Result<Vec<
     if targets.is_empty() {
         return Ok(Vec::new());
     }
-    tokio::task::spawn_blocking(move || echo::ask(&OverlayConfig::default().prefix, &targets)).await?
+    stack_spawn::spawn_blocking(move || echo::ask(&OverlayConfig::default().prefix, &targets)).await?
 }

@@ -50,7 +50,7 @@ pub struct RelativeVolumes {
 }
 
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
-    tokio::task::spawn_blocking(work).await?
+    stack_spawn::spawn_blocking(work).await?
 }
 
 fn other(error: impl std::error::Error + 'static) -> io::Error {

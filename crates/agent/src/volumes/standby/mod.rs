@@ -72,7 +72,7 @@ async fn blocking<T: Send + 'static>(
 ) -> Result<T, CopyError> {
     let cancelled = CancellationToken::new();
     let _guard = cancelled.clone().drop_guard();
-    tokio::task::spawn_blocking(move || work(cancelled)).await.unwrap_or(Err(VolumeDataError::Interrupted.into()))
+    stack_spawn::spawn_blocking(move || work(cancelled)).await.unwrap_or(Err(VolumeDataError::Interrupted.into()))
 }
 
 /// Local volumes that are read together. Its methods block.

@@ -117,7 +117,7 @@ pub(crate) async fn changes(
     };
     let cancelled = CancellationToken::new();
     let ((mut writer, stream), guard) = (outgoing(cancelled.clone()), cancelled.clone().drop_guard());
-    tokio::task::spawn_blocking(move || {
+    stack_spawn::spawn_blocking(move || {
         stack_faults::crash_point!("transfer.begun");
         let mut encoder = Encoder::new(&mut writer);
         match sender.send(&offer, index, &mut encoder, &cancelled) {

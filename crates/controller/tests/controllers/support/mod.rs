@@ -17,13 +17,14 @@ use stack_api::session::{RegisterRequest, RegisterResponse};
 use stack_api::views::{NodeView, TokensView};
 use stack_api::{Client, ClientError, Endpoint, Identity};
 use stack_controller::http::listener;
-use stack_controller::identity::authority::new_key;
-use stack_controller::store::now;
 use stack_controller::{
-    Controller, ControllerConfig, Credentials, FirstHost, ImageResolver, JoinTarget, NodeIdentity, ResolveImageError,
-    Tuning, bootstrap, join_cluster,
+    Controller, ControllerConfig, FirstHost, ImageResolver, ResolveImageError, bootstrap, join_cluster,
 };
+use stack_identity::authority::new_key;
+use stack_identity::{Credentials, JoinTarget, NodeIdentity};
 use stack_model::{Digest, NodeDescription, NodeId, RegistryCredential, Timestamp};
+use stack_store::Tuning;
+use stack_store::now;
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
@@ -109,9 +110,9 @@ async fn reserve() -> SocketAddr {
 async fn far_from(target: SocketAddr, delay: Duration) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
-    tokio::spawn(async move {
+    stack_spawn::spawn(async move {
         while let Ok((near, _)) = listener.accept().await {
-            tokio::spawn(async move {
+            stack_spawn::spawn(async move {
                 let Ok(far) = TcpStream::connect(target).await else { return };
                 let (near_in, near_out) = near.into_split();
                 let (far_in, far_out) = far.into_split();
@@ -216,8 +217,8 @@ impl Host {
         let local = UnixListener::bind(&socket).unwrap();
         let (router, token) = (controller.router(), stop.clone());
         let doors = vec![
-            tokio::spawn(async move { listener::serve_tls(network, &credentials, router, token).await.unwrap() }),
-            tokio::spawn(listener::serve_local(local, controller.router(), stop.clone())),
+            stack_spawn::spawn(async move { listener::serve_tls(network, &credentials, router, token).await.unwrap() }),
+            stack_spawn::spawn(listener::serve_local(local, controller.router(), stop.clone())),
         ];
         self.running = Some(Running { controller: Some(controller), stop, doors });
     }
@@ -393,7 +394,7 @@ pub fn beat(hosts: &[Host]) -> JoinHandle<()> {
             (host.identity.node, Client::new(endpoint, Some(&host.identity.client_identity())).unwrap())
         })
         .collect();
-    tokio::spawn(async move {
+    stack_spawn::spawn(async move {
         loop {
             for (node, client) in &clients {
                 let request = stack_api::session::HeartbeatRequest { node: *node, life: None };

@@ -373,7 +373,7 @@ fn contexts_are_directories_images_and_other_builds() {
         assert!(run(&served, &project.directory, Path::new("tar"), &archive).await.0);
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let server = tokio::spawn(serve_files(listener, project.directory.clone()));
+        let server = stack_spawn::spawn(serve_files(listener, project.directory.clone()));
         for (path, name) in [("first.tar.gz", "fetched-archive"), ("first/Dockerfile", "fetched-file")] {
             let url = format!("http://{address}/{path}");
             docker(&served, &project, &["build", "-t", name, &url]).await;

@@ -172,7 +172,7 @@ fn a_file_from_a_url_is_fetched_and_verified() {
         import_box(&served).await;
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let server = tokio::spawn(async move {
+        let server = stack_spawn::spawn(async move {
             loop {
                 let (mut client, _) = listener.accept().await.unwrap();
                 let mut request = vec![0; 4096];
@@ -207,7 +207,7 @@ fn base_images_of_private_registries_are_pulled() {
         loopback_up();
         import_box(&served).await;
         let start = || Registry::start_with_password("builder", "secret word");
-        let registry = tokio::task::spawn_blocking(start).await.unwrap().unwrap();
+        let registry = stack_spawn::spawn_blocking(start).await.unwrap().unwrap();
         let name = format!("{}/base:1", registry.address());
         let login = ["login", "-u", "builder", "--password-stdin", &registry.address()];
         assert!(docker_with(&served, &login, b"secret word").await.0);

@@ -74,7 +74,7 @@ async fn fails(builder: &Builder, files: &[(&str, &[u8])]) -> (BuildError, Strin
         confinement: None,
     };
     let (listener, mut events) = tokio::sync::mpsc::channel(16);
-    let reported = tokio::spawn(async move {
+    let reported = stack_spawn::spawn(async move {
         let mut output = Vec::new();
         while let Some(event) = events.recv().await {
             if let Event::Step { what: StepEvent::Output { bytes, .. }, .. } = event {
@@ -171,7 +171,7 @@ fn a_context_can_have_very_many_files() {
                 (0..1000).for_each(|file| drop(std::fs::File::create(directory.join(file.to_string())).unwrap()));
             }
         };
-        tokio::task::spawn_blocking(make).await.unwrap();
+        stack_spawn::spawn_blocking(make).await.unwrap();
         // This takes longer than other builds.
         let mut build = tokio::process::Command::new(stack_testenv::tool("bin/docker"));
         build.env("DOCKER_HOST", format!("unix://{}", served.socket.display())).env("DOCKER_BUILDKIT", "0");

@@ -109,10 +109,10 @@ fn an_empty_definition_is_solved() {
     served("outputs-empty", async |served| {
         let builder = stack_build::Builder::new(served.engine.clone(), &served.root.join("empty"));
         let (ours, theirs) = tokio::io::duplex(64 << 10);
-        tokio::spawn(async move { stack_buildkit::Buildkit::new(builder, "0".to_owned()).serve(theirs).await });
+        stack_spawn::spawn(async move { stack_buildkit::Buildkit::new(builder, "0".to_owned()).serve(theirs).await });
         let (mut sender, connection) =
             hyper::client::conn::http2::handshake(TokioExecutor::new(), TokioIo::new(ours)).await.unwrap();
-        tokio::spawn(connection);
+        stack_spawn::spawn(connection);
         let request = hyper::Request::post("http://docker/moby.buildkit.v1.Control/Solve")
             .header("content-type", "application/grpc");
         let response =

@@ -51,7 +51,7 @@ async fn serve(directory: PathBuf) -> String {
         .route("/{name}/info/refs", get(advertise))
         .route("/{name}/git-upload-pack", post(send))
         .with_state(directory);
-    tokio::spawn(async move { axum::serve(listener, routes).await });
+    stack_spawn::spawn(async move { axum::serve(listener, routes).await });
     format!("http://{address}")
 }
 

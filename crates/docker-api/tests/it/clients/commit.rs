@@ -99,7 +99,7 @@ fn a_container_becomes_an_image() {
 fn images_are_pushed() {
     served("docker-api-push", async |served| {
         loopback_up();
-        let registry = tokio::task::spawn_blocking(Registry::start).await.unwrap().unwrap();
+        let registry = stack_spawn::spawn_blocking(Registry::start).await.unwrap().unwrap();
         let name = |rest: &str| format!("{}/{rest}", registry.address());
         run(&served, &["tag", "made:1", &name("one/app:1")]).await;
         let output = run(&served, &["push", &name("one/app:1")]).await;
@@ -144,7 +144,7 @@ fn credentials_are_sent_to_a_registry_that_requires_them() {
     served("docker-api-push-login", async |served| {
         loopback_up();
         let start = || Registry::start_with_password("pusher", "secret word");
-        let registry = tokio::task::spawn_blocking(start).await.unwrap().unwrap();
+        let registry = stack_spawn::spawn_blocking(start).await.unwrap().unwrap();
         let name = format!("{}/app:1", registry.address());
         run(&served, &["tag", "made:1", &name]).await;
         let error = fails(&served, &["push", &name]).await;

@@ -13,7 +13,7 @@ fn one_connection_serves_grpc_and_the_api() {
         let stream = TokioIo::new(tokio::net::UnixStream::connect(&served.socket).await.unwrap());
         let (mut sender, connection) =
             hyper::client::conn::http2::handshake(TokioExecutor::new(), stream).await.unwrap();
-        tokio::spawn(connection);
+        stack_spawn::spawn(connection);
         let call = Request::post("http://docker/moby.buildkit.v1.Control/ListWorkers")
             .header("content-type", "application/grpc");
         let empty_message = Full::new(Bytes::from_static(&[0; 5]));

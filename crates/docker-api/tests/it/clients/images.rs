@@ -144,7 +144,7 @@ async fn searched() -> (SocketAddr, Arc<Mutex<Vec<String>>>) {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let routes = axum::Router::new().route("/v1/search", axum::routing::get(search));
-    tokio::spawn(async move { axum::serve(listener, routes).await });
+    stack_spawn::spawn(async move { axum::serve(listener, routes).await });
     (address, asked)
 }
 

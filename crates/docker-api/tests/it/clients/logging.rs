@@ -32,7 +32,7 @@ fn drivers_options_and_reading() {
                 .await;
         assert!(reported.contains("failed to initialize logging driver: dial unix://"), "{reported}");
         let listener = UnixListener::bind(&path).unwrap();
-        let received = tokio::task::spawn_blocking(move || {
+        let received = stack_spawn::spawn_blocking(move || {
             let mut line = String::new();
             // The first connection only checks that the receiver is up.
             while line.is_empty() {

@@ -56,7 +56,7 @@ fn missing_images_have_the_errors_that_clients_know() {
         {
             let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
             let name = format!("{}/app", listener.local_addr().unwrap());
-            tokio::spawn(axum::serve(listener, axum::Router::new().fallback(status)).into_future());
+            stack_spawn::spawn(axum::serve(listener, axum::Router::new().fallback(status)).into_future());
             assert!(fails(&served, &["pull", &name]).await.contains(words));
         }
     });

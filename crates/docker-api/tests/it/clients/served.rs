@@ -92,14 +92,14 @@ impl Served {
             .with_privileged_steps(true)
             .with_known_hosts(host.root.join("known_hosts"));
         let routes = router(engine.clone(), builder, info, std::sync::Arc::new(stack_docker_api::NoCluster));
-        tokio::spawn(async move { axum::serve(stack_docker_api::DockerListener::new(listener), routes).await });
+        stack_spawn::spawn(async move { axum::serve(stack_docker_api::DockerListener::new(listener), routes).await });
         Self { engine, socket, root: host.root.clone(), cgroup: host.cgroup.clone() }
     }
 
     pub async fn send(&self, method: Method, path: &str) -> Response<Incoming> {
         let stream = UnixStream::connect(&self.socket).await.unwrap();
         let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.unwrap();
-        tokio::spawn(connection);
+        stack_spawn::spawn(connection);
         let request = Request::builder().method(method).uri(path).header("host", "docker");
         let request = request.body(Empty::<Bytes>::new()).unwrap();
         tokio::time::timeout(TIMEOUT, sender.send_request(request)).await.unwrap().unwrap()
@@ -109,7 +109,7 @@ impl Served {
     pub async fn put(&self, path: &str, body: impl Into<Bytes>) -> (u16, String) {
         let stream = UnixStream::connect(&self.socket).await.unwrap();
         let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.unwrap();
-        tokio::spawn(connection);
+        stack_spawn::spawn(connection);
         let request = Request::put(path).header("host", "docker").body(http_body_util::Full::new(body.into())).unwrap();
         let response = tokio::time::timeout(TIMEOUT, sender.send_request(request)).await.unwrap().unwrap();
         let status = response.status().as_u16();
@@ -123,7 +123,7 @@ impl Served {
     pub async fn post_json(&self, path: &str, body: &Value) -> (u16, String) {
         let stream = UnixStream::connect(&self.socket).await.unwrap();
         let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.unwrap();
-        tokio::spawn(connection);
+        stack_spawn::spawn(connection);
         let request = Request::post(path).header("host", "docker").header("content-type", "application/json");
         let request = request.body(http_body_util::Full::new(Bytes::from(body.to_string()))).unwrap();
         let response = tokio::time::timeout(TIMEOUT, sender.send_request(request)).await.unwrap().unwrap();
@@ -226,7 +226,7 @@ pub async fn docker_with(served: &Served, arguments: &[&str], input: &[u8]) -> (
     let mut child = command.spawn().expect("the Docker CLI runs");
     let mut stdin = child.stdin.take().expect("a pipe");
     let input = input.to_vec();
-    tokio::spawn(async move {
+    stack_spawn::spawn(async move {
         use tokio::io::AsyncWriteExt as _;
         // The client may have closed its stdin.
         let _ = stdin.write_all(&input).await;

@@ -103,7 +103,7 @@ impl Served {
         let info = DaemonInfo { version: "0.1.0".to_owned(), root: root.clone(), ..DaemonInfo::default() };
         let builder = stack_build::Builder::new(engine.clone(), &root.join("build"));
         let routes = router(engine.clone(), builder, info, std::sync::Arc::new(stack_docker_api::NoCluster));
-        tokio::spawn(async move { axum::serve(stack_docker_api::DockerListener::new(listener), routes).await });
+        stack_spawn::spawn(async move { axum::serve(stack_docker_api::DockerListener::new(listener), routes).await });
         Self { engine, socket, root }
     }
 
@@ -111,7 +111,7 @@ impl Served {
     pub async fn send(&self, method: Method, path: &str, body: Option<Value>) -> Response<Incoming> {
         let stream = UnixStream::connect(&self.socket).await.unwrap();
         let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.unwrap();
-        tokio::spawn(connection);
+        stack_spawn::spawn(connection);
         let request = Request::builder().method(method).uri(path).header("host", "docker");
         let request = request.header("content-type", "application/json");
         let body = body.map_or_else(Bytes::new, |body| Bytes::from(body.to_string()));
@@ -163,7 +163,7 @@ impl Served {
         let mut child = command.spawn().unwrap();
         let mut to = child.stdin.take().unwrap();
         let input = input.to_vec();
-        let writer = tokio::spawn(async move {
+        let writer = stack_spawn::spawn(async move {
             // A program need not read its input.
             let _ = to.write_all(&input).await;
         });

@@ -79,7 +79,7 @@ impl Fixture {
             status: self.status.clone(),
             counters: self.counters.clone(),
         };
-        tokio::spawn(delivery.run())
+        stack_spawn::spawn(delivery.run())
     }
 
     fn cursor(&self) -> Option<Cursor> {

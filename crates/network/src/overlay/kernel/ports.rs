@@ -100,7 +100,7 @@ pub async fn remove_port(host: &File, link: &str) -> Result<(), KernelError> {
     let what = || format!("remove the link {link}");
     let host = host.try_clone().map_err(refused(what))?;
     let name = link.to_owned();
-    let removal = tokio::task::spawn_blocking(move || {
+    let removal = stack_spawn::spawn_blocking(move || {
         let removed = open_in(&host)?.remove_link(&name);
         removed.map(drop).map_err(refused(|| format!("remove the link {name}")))
     });

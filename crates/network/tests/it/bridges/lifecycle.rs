@@ -339,7 +339,7 @@ fn published_ports_answer_again_after_all_tables_were_flushed() {
         outside.serve("world", 8001);
         let keeping = {
             let networks = std::sync::Arc::clone(&networks);
-            tokio::spawn(async move { networks.keep().await })
+            stack_spawn::spawn(async move { networks.keep().await })
         };
         // Reloading the nftables service does this.
         nft(&host, &["flush", "ruleset"], "");

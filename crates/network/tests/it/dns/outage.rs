@@ -100,7 +100,7 @@ fn container_without_kept_sockets_is_served_again() {
             servers.serve("one", &container.netns, client()).await.unwrap();
             assert_eq!(container.addresses("web.").await.len(), 1);
             let asking = asking.try_clone().unwrap();
-            let answered = tokio::task::spawn_blocking(move || {
+            let answered = stack_spawn::spawn_blocking(move || {
                 asking.send(&query("web.", RecordType::A, None).to_vec().unwrap()).unwrap();
                 asking.recv(&mut [0; 512])
             });

@@ -46,7 +46,7 @@ fn table(name: &'static str, table: &'static str, commands: Commands, reference:
             }
             assert!(wrong.is_empty(), "{wrong}");
         };
-        tokio::task::spawn_blocking(compare).await.unwrap();
+        stack_spawn::spawn_blocking(compare).await.unwrap();
     });
 }
 

@@ -1,10 +1,12 @@
-//! Identities: the certificate authority, certificates of nodes and operators, join tokens, TLS configurations. Peers are
-//! identified by certificate, never by address.
+//! Identities: the certificate authority, certificates of nodes and operators, join tokens, and the mutual TLS
+//! between hosts. Peers are identified by certificate, never by address.
 
 pub mod authority;
 pub mod credentials;
+pub mod empty_chunks;
 pub mod incarnation;
 pub mod join;
+pub mod mesh;
 pub mod peer;
 pub mod renewal;
 mod server_names;

@@ -14,13 +14,13 @@ use openraft::RaftMetrics;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::type_config::alias::WatchReceiverOf;
 use parking_lot::{Mutex, MutexGuard};
+use stack_identity::Peer;
 use stack_model::{NodeId, Timestamp};
 use stack_planner::State;
 use tokio::sync::watch;
 
 use super::addresses::Addresses;
 use super::clock::ClusterClock;
-use crate::identity::Peer;
 use crate::raft::network::{self, Greeter};
 use crate::raft::types::{Member, Types};
 

@@ -116,7 +116,7 @@ impl RaftSnapshotBuilder<Types> for SnapshotBuilder {
     async fn build_snapshot(&mut self) -> Result<super::types::Snapshot, io::Error> {
         let write = self.write.take().ok_or_else(|| io::Error::other("a snapshot builder can be used only once"))?;
         let (meta, directory) = (self.meta.clone(), Arc::clone(&self.directory));
-        let file = tokio::task::spawn_blocking(move || {
+        let file = stack_spawn::spawn_blocking(move || {
             let body = write().map_err(io::Error::other)?;
             snapshot::write(&directory, &meta, body)
         })
@@ -172,7 +172,7 @@ impl RaftStateMachine<Types> for MachineStore {
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotFile) -> Result<(), io::Error> {
         let (meta, directory) = (meta.clone(), Arc::clone(&self.directory));
-        let (meta, body) = tokio::task::spawn_blocking(move || {
+        let (meta, body) = stack_spawn::spawn_blocking(move || {
             let (_, body) = snapshot.read()?;
             snapshot::keep(&directory, &meta, &snapshot)?;
             Ok::<_, io::Error>((meta, body))
@@ -188,7 +188,7 @@ impl RaftStateMachine<Types> for MachineStore {
 
     async fn get_current_snapshot(&mut self) -> Result<Option<super::types::Snapshot>, io::Error> {
         let directory = Arc::clone(&self.directory);
-        tokio::task::spawn_blocking(move || {
+        stack_spawn::spawn_blocking(move || {
             let Some(file) = snapshot::latest(&directory)? else { return Ok(None) };
             let meta = file.read_meta()?;
             Ok(Some(Snapshot { meta, snapshot: file }))

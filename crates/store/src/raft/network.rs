@@ -20,14 +20,14 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use stack_api::{ErrorBody, ErrorCode};
 use stack_faults::Backoff;
+use stack_faults::{LogDecision, LogThrottle};
+use stack_identity::mesh::{Mesh, MeshError};
 use stack_model::NodeId;
 use tokio_util::io::ReaderStream;
 
 use super::messages::{AppendResponse, VoteMessage};
 use super::snapshot::SnapshotFile;
 use super::types::{Member, RaftId, Snapshot, Types, Vote};
-use crate::log_throttle::{LogDecision, LogThrottle};
-use crate::mesh::{Mesh, MeshError};
 
 pub const APPEND: &str = "/raft/append";
 pub const VOTE: &str = "/raft/vote";
@@ -276,7 +276,7 @@ impl Connection {
     ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
         let unreadable = |error: std::io::Error| StreamingError::Network(NetworkError::new(&error));
         let snapshot = snapshot.clone();
-        let portable = tokio::task::spawn_blocking(move || snapshot.portable()).await;
+        let portable = stack_spawn::spawn_blocking(move || snapshot.portable()).await;
         let portable = portable.map_err(std::io::Error::other).flatten().map_err(unreadable)?;
         let vote = serde_json::to_string(&vote).map_err(|error| StreamingError::Network(NetworkError::new(&error)))?;
         let mut headers = http::HeaderMap::new();

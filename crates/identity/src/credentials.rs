@@ -364,7 +364,7 @@ impl Credentials {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::identity::authority::{CertificateAuthority, Subject, new_key};
+    use crate::authority::{CertificateAuthority, Subject, new_key};
 
     /// A worker's identity with a fresh certificate.
     fn identity() -> NodeIdentity {

@@ -6,7 +6,9 @@ pub mod distance;
 mod machine;
 pub mod membership;
 mod neighbours;
+pub mod raft;
 pub mod stopped;
+pub mod tuning;
 mod voters;
 
 use std::collections::BTreeMap;
@@ -24,6 +26,7 @@ use openraft::{Config, Instant as _, ServerState, SnapshotPolicy};
 use serde::{Deserialize, Serialize};
 use stack_api::ErrorCode;
 pub use stack_api::clock::now;
+use stack_identity::mesh::{Mesh, MeshError, with_request_id};
 use stack_model::{NodeId, Origin, ProposalId, Timestamp};
 use stack_planner::protocol::MinProtocol;
 use stack_planner::{Applied, Command, Rejected, State};
@@ -34,13 +37,12 @@ use self::distance::Latencies;
 use self::machine::{Cause, StateMachine};
 pub use self::neighbours::Clock;
 use self::neighbours::Neighbours;
-use crate::mesh::{Mesh, MeshError, with_request_id};
+use crate::raft::Raft;
 use crate::raft::log::{LogStore, OpenLogError};
 use crate::raft::machine::{MachineStore, OpenMachineError};
 use crate::raft::network::{Greeter as _, Network};
 use crate::raft::types::{Member, Payload, RaftId, Types};
-use crate::raft::{self, Raft};
-use crate::tuning::Tuning;
+pub use crate::tuning::Tuning;
 
 /// The route to which a follower forwards proposals; controllers only.
 pub const PROPOSE: &str = "/internal/propose";
@@ -126,7 +128,7 @@ pub enum ReadError {
 /// The leader's response to a forwarded proposal.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum Forwarded {
+pub enum Forwarded {
     /// The command was applied, with this result.
     Outcome(Result<Applied, Rejected>),
     /// Nothing was done; retry with another controller.
@@ -138,7 +140,7 @@ pub(crate) enum Forwarded {
 /// The leader's response to a read index request.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum ReadIndex {
+pub enum ReadIndex {
     /// Reads are linearizable once this entry is applied.
     Index(u64),
     /// Retry with another controller.
@@ -345,10 +347,10 @@ impl Store {
             .await
             .map_err(|error| OpenStoreError::Raft(Box::new(error)))?;
         neighbours.follow(raft.metrics());
-        tokio::spawn(keep_log_small(raft.clone(), log.clone(), tuning.log_bytes, tuning.log_look));
-        tokio::spawn(pause_ticks_while_alone(raft.clone()));
+        stack_spawn::spawn(keep_log_small(raft.clone(), log.clone(), tuning.log_bytes, tuning.log_look));
+        stack_spawn::spawn(pause_ticks_while_alone(raft.clone()));
         let (needed, factor_needed) = watch::channel(factor);
-        tokio::spawn(watch_latencies(raft.clone(), network, raft_id, path, factor, needed));
+        stack_spawn::spawn(watch_latencies(raft.clone(), network, raft_id, path, factor, needed));
         let inner =
             Inner { raft, log, snapshots, state, mesh, neighbours, factor, factor_needed, raft_id, node, tuning };
         Ok(Self { inner: Arc::new(inner), allows_stale_reads: false })
@@ -412,7 +414,7 @@ impl Store {
     }
 
     /// Whether this controller's state is too old to tell if the sender of a Raft message is a member.
-    pub(crate) fn lags_behind(&self, greeting: &http::HeaderMap) -> bool {
+    pub fn lags_behind(&self, greeting: &http::HeaderMap) -> bool {
         self.inner.neighbours.lags_behind(greeting)
     }
 
@@ -504,14 +506,14 @@ impl Store {
     }
 
     /// The checks that precede every proposal: size limits, and whether all controllers can read the command.
-    pub(crate) fn check(&self, command: &Command) -> Result<(), ProposeError> {
+    pub fn check(&self, command: &Command) -> Result<(), ProposeError> {
         let state = self.state();
         stack_impact::limits::check(&state, command)?;
         check_protocol(&state, command.min_protocol())
     }
 
     /// Proposes an internally generated command to the leader, and returns when it is committed and applied. Requests
-    /// from users and nodes go through [`crate::service`].
+    /// from users and nodes go through the controller's service layer.
     ///
     /// # Errors
     /// See [`ProposeError`].
@@ -521,7 +523,7 @@ impl Store {
 
     /// Like `propose`, for an external request. Records the request id and author and, for a deploy, the location of
     /// the stack's files.
-    pub(crate) async fn propose_for(
+    pub async fn propose_for(
         &self,
         command: &Command,
         request_id: &str,
@@ -627,7 +629,7 @@ impl Store {
     }
 
     /// Proposes a forwarded command if this controller is the leader. Only the leader sets the entry's time.
-    pub(crate) async fn propose_here(&self, payload: Bytes) -> Result<Forwarded, ProposeError> {
+    pub async fn propose_here(&self, payload: Bytes) -> Result<Forwarded, ProposeError> {
         if self.inner.raft.metrics().borrow_watched().running_state.is_err() {
             return Ok(Forwarded::NotLeader);
         }
@@ -717,7 +719,7 @@ impl Store {
     }
 
     /// The index that a linearizable read must wait for, if this controller is the leader.
-    pub(crate) async fn read_index(&self) -> Result<ReadIndex, ReadError> {
+    pub async fn read_index(&self) -> Result<ReadIndex, ReadError> {
         // A lease is safe only if no other controller has shorter timeouts, which is guaranteed only with factor 1.
         let policies: &[ReadPolicy] = if self.inner.factor == 1 {
             &[ReadPolicy::LeaseRead, ReadPolicy::ReadIndex]
@@ -766,7 +768,7 @@ impl Store {
     }
 }
 
-pub(crate) fn check_protocol(state: &State, required: MinProtocol) -> Result<(), ProposeError> {
+pub fn check_protocol(state: &State, required: MinProtocol) -> Result<(), ProposeError> {
     let Some(node) = state.outdated_controller(required) else { return Ok(()) };
     Err(ProposeError::OutdatedController { name: node.name.clone(), feature: required.feature })
 }

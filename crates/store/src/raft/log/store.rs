@@ -156,7 +156,7 @@ impl<D: Disk> LogStore<D> {
     /// The approximate size of the log on disk, counting whole segments.
     pub async fn size(&self) -> io::Result<u64> {
         let disk = Arc::clone(&self.shared.disk);
-        let segments = tokio::task::spawn_blocking(move || disk.list()).await.map_err(io::Error::other)??;
+        let segments = stack_spawn::spawn_blocking(move || disk.list()).await.map_err(io::Error::other)??;
         Ok(SEGMENT_BYTES.saturating_mul(segments.len() as u64))
     }
 
@@ -166,7 +166,7 @@ impl<D: Disk> LogStore<D> {
         let _ = self.shared.lock().work.send(Work::Close);
         let writer = self.shared.writer.lock().take();
         if let Some(writer) = writer {
-            let joined = tokio::task::spawn_blocking(move || writer.join()).await;
+            let joined = stack_spawn::spawn_blocking(move || writer.join()).await;
             if !matches!(joined, Ok(Ok(()))) {
                 tracing::error!("the Raft log writer panicked");
             }
@@ -357,7 +357,7 @@ impl<D: Disk> RaftLogReader<Types> for LogStore<D> {
             return load(&self.shared, slots);
         }
         let shared = Arc::clone(&self.shared);
-        let loaded = tokio::task::spawn_blocking(move || load(&shared, slots)).await.map_err(io::Error::other)?;
+        let loaded = stack_spawn::spawn_blocking(move || load(&shared, slots)).await.map_err(io::Error::other)?;
         match loaded {
             // The segment may have been removed between the index lookup and the read.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {

@@ -9,7 +9,7 @@ use std::task::{Context, Poll, ready};
 use bytes::Bytes;
 use http_body::{Body, Frame, SizeHint};
 
-pub(crate) struct WithoutEmptyChunks<B>(pub B);
+pub struct WithoutEmptyChunks<B>(pub B);
 
 impl<B: Body<Data = Bytes> + Unpin> Body for WithoutEmptyChunks<B> {
     type Data = Bytes;

@@ -16,7 +16,7 @@ use stack_api::{ErrorBody, REQUEST_ID_HEADER, routes};
 use stack_model::NodeId;
 
 use crate::empty_chunks::WithoutEmptyChunks;
-use crate::identity::{Credentials, CredentialsError};
+use crate::{Credentials, CredentialsError};
 
 /// The keepalive timeout for the request connection. It is short because elections depend on it.
 const CALL_KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -160,7 +160,7 @@ impl Mesh {
     }
 
     /// [`Self::send`] in one round trip, for a caller that repeats its requests.
-    pub(crate) async fn send_at_once(
+    pub async fn send_at_once(
         &self,
         target: (NodeId, SocketAddr),
         method: http::Method,

@@ -120,7 +120,7 @@ async fn receive(served: &Served, vote: Vote, body: Body) -> io::Result<Response
     // Installing it needs the whole state in memory anyway.
     let portable = axum::body::to_bytes(body, usize::MAX).await.map_err(io::Error::other)?;
     let directory = Arc::clone(&served.snapshots);
-    let (meta, snapshot) = tokio::task::spawn_blocking(move || snapshot::received(&directory, &portable))
+    let (meta, snapshot) = stack_spawn::spawn_blocking(move || snapshot::received(&directory, &portable))
         .await
         .map_err(io::Error::other)??;
     Ok(respond(served.raft.install_full_snapshot(vote, Snapshot { meta, snapshot }).await))

@@ -10,13 +10,14 @@ use stack_model::Readiness;
 
 use super::Store;
 use super::membership::{self, Membership, Step};
-use crate::controller::HANDOVER_TIMEOUT;
 use crate::raft::types::{Member, RaftId};
 
 /// A learner may become a voter when it is at most this many entries behind.
 const CAUGHT_UP: u64 = 200;
 /// How long a shutdown waits for a voter change in progress to finish.
 const FINISH_CHANGE: Duration = Duration::from_secs(10);
+/// The maximum time to wait for a leadership transfer before stopping anyway.
+const HANDOVER_TIMEOUT: Duration = Duration::from_millis(800);
 
 impl Store {
     /// The Raft membership, as known to this controller.
