@@ -23,6 +23,8 @@ pub struct Rule {
     pub timeout_seconds: u32,
     /// Whether the test stays in the machine's network namespace.
     pub network: bool,
+    /// Whether the test gets only the CPU time that the others leave.
+    pub background: bool,
     /// Tests with a lower number start first.
     pub order: usize,
 }
@@ -37,6 +39,8 @@ struct Group {
     timeout_seconds: Option<u32>,
     #[serde(default)]
     network: bool,
+    #[serde(default)]
+    background: bool,
 }
 
 #[derive(Debug, Deserialize)]
@@ -46,7 +50,8 @@ pub struct Rules {
     groups: Vec<Group>,
 }
 
-const DEFAULT: Rule = Rule { tier: Tier::Check, cpu: 100, timeout_seconds: 600, network: false, order: usize::MAX };
+const DEFAULT: Rule =
+    Rule { tier: Tier::Check, cpu: 100, timeout_seconds: 600, network: false, background: false, order: usize::MAX };
 
 impl Rules {
     /// Rejects a prefix that matches none of `ids`: after a rename, its tests would silently move to another tier.
@@ -67,6 +72,7 @@ impl Rules {
             cpu: group.cpu.unwrap_or(DEFAULT.cpu),
             timeout_seconds: group.timeout_seconds.unwrap_or(DEFAULT.timeout_seconds),
             network: group.network,
+            background: group.background,
             order,
         })
     }

@@ -26,6 +26,33 @@ pub struct Job {
     pub rule: Rule,
 }
 
+/// Numbered jobs that start in order, as far as their demands fit a budget.
+struct Lane {
+    queue: VecDeque<(usize, Job)>,
+    budget: usize,
+    running: usize,
+    demand: usize,
+}
+
+impl Lane {
+    fn new(queue: VecDeque<(usize, Job)>, budget: usize) -> Self {
+        Self { queue, budget, running: 0, demand: 0 }
+    }
+
+    fn start(&mut self) -> Option<(usize, Job)> {
+        let (number, job) =
+            self.queue.pop_front_if(|(_, job)| self.running == 0 || self.demand + job.rule.cpu <= self.budget)?;
+        self.running += 1;
+        self.demand += job.rule.cpu;
+        Some((number, job))
+    }
+
+    fn finish(&mut self, cpu: usize) {
+        self.running -= 1;
+        self.demand -= cpu;
+    }
+}
+
 pub fn run(mut jobs: Vec<Job>, cpus: usize) -> io::Result<Vec<TestResult>> {
     supervisor::catch_interrupts()?;
     // /tmp is often a tmpfs, which cannot hold the state of a host. The name is short because paths of sockets are limited.
@@ -34,25 +61,24 @@ pub fn run(mut jobs: Vec<Job>, cpus: usize) -> io::Result<Vec<TestResult>> {
     jobs.sort_by_key(|job| job.rule.order);
     let total = jobs.len();
     println!("running {total} tests on {cpus} CPUs");
-    let mut queue: VecDeque<_> = jobs.into_iter().enumerate().collect();
+    let (background, foreground) = jobs.into_iter().enumerate().partition(|(_, job)| job.rule.background);
+    let mut lanes = [Lane::new(foreground, cpus * BUDGET_PERCENT), Lane::new(background, cpus * 100)];
     let (sender, receiver) = mpsc::channel();
-    let (mut results, mut running, mut demand) = (Vec::new(), 0, 0);
+    let mut results = Vec::new();
     loop {
-        while !INTERRUPTED.load(Ordering::Relaxed)
-            && let Some((number, job)) =
-                queue.pop_front_if(|(_, job)| running == 0 || demand + job.rule.cpu <= cpus * BUDGET_PERCENT)
-        {
-            running += 1;
-            demand += job.rule.cpu;
-            let (sender, directory) = (sender.clone(), scratch.path().join(number.to_string()));
-            thread::spawn(move || sender.send((job.rule.cpu, run_one(&job, &directory))).ok());
+        for (index, lane) in lanes.iter_mut().enumerate() {
+            while !INTERRUPTED.load(Ordering::Relaxed)
+                && let Some((number, job)) = lane.start()
+            {
+                let (sender, directory) = (sender.clone(), scratch.path().join(number.to_string()));
+                thread::spawn(move || sender.send((index, job.rule.cpu, run_one(&job, &directory))).ok());
+            }
         }
-        if running == 0 {
+        if lanes.iter().all(|lane| lane.running == 0) {
             break;
         }
-        let (cpu, (result, output)) = receiver.recv().map_err(io::Error::other)?;
-        running -= 1;
-        demand -= cpu;
+        let (index, cpu, (result, output)) = receiver.recv().map_err(io::Error::other)?;
+        lanes[index].finish(cpu);
         if result.wall >= SLOW || matches!(result.outcome, Outcome::Failed(_) | Outcome::Skipped(_)) {
             println!("[{:4}/{total}] {}", results.len() + 1, result.line());
         }
@@ -92,6 +118,7 @@ fn spawn_supervisor(Job { test, rule }: &Job, directory: &Path, log: &Path) -> i
     let mut command = Command::new("/proc/self/exe");
     command.args(["supervise", "--timeout", &rule.timeout_seconds.to_string(), "--directory"]).arg(directory);
     command.args((rule.tier > Tier::Check).then_some("--root")).args(rule.network.then_some("--network"));
+    command.args(rule.background.then_some("--background"));
     command.arg("--").arg(&test.binary).args(["--exact", &test.name, "--nocapture"]);
     let path = format!(
         "{}:{}:/usr/sbin:/sbin",

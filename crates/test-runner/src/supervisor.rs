@@ -11,11 +11,12 @@ use std::time::{Duration, Instant};
 use std::{fs, io, thread};
 
 use nix::errno::Errno;
-use nix::sys::resource::{UsageWho, getrusage};
+use nix::libc;
+use nix::sys::resource::{Resource, UsageWho, getrusage, setrlimit};
 use nix::sys::signal::{SaFlags, SigAction, SigHandler, SigSet, Signal, kill, killpg, sigaction};
 use nix::sys::time::TimeValLike as _;
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
-use nix::unistd::{Pid, alarm, geteuid};
+use nix::unistd::{Pid, alarm, geteuid, setsid};
 use serde::{Deserialize, Serialize};
 
 use crate::outcome::Exit;
@@ -23,6 +24,9 @@ use crate::{dns, sandbox};
 
 /// How long the watchdogs of a killed test have to remove its clusters.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// A background test can be starved for long. This many timeouts end one that is blocked.
+const BACKGROUND_WALL_FACTOR: u32 = 10;
 
 /// Set by SIGINT, SIGTERM and SIGHUP.
 pub static INTERRUPTED: AtomicBool = AtomicBool::new(false);
@@ -40,6 +44,9 @@ pub struct Options {
     root: bool,
     #[arg(long)]
     network: bool,
+    /// Runs the test with the lowest priority. The timeout then limits its CPU time.
+    #[arg(long)]
+    background: bool,
     program: PathBuf,
     arguments: Vec<OsString>,
 }
@@ -71,7 +78,7 @@ pub fn supervise(options: &Options) -> io::Result<()> {
     nix::sys::prctl::set_child_subreaper(true)?;
     nix::sys::prctl::set_pdeathsig(Signal::SIGTERM)?;
     let test = Pid::from_raw(sandboxed(options)?.spawn()?.id().cast_signed());
-    alarm::set(options.timeout);
+    alarm::set(options.timeout.saturating_mul(if options.background { BACKGROUND_WALL_FACTOR } else { 1 }));
     let exit = wait_for(test)?;
     alarm::cancel();
     if !matches!(exit, Exit::Code(_)) {
@@ -89,7 +96,12 @@ pub fn supervise(options: &Options) -> io::Result<()> {
 
 fn sandboxed(options: &Options) -> io::Result<Command> {
     let mut test = Command::new(&options.program);
-    test.args(&options.arguments).process_group(0).stdout(io::stderr().as_fd().try_clone_to_owned()?);
+    test.args(&options.arguments).stdout(io::stderr().as_fd().try_clone_to_owned()?);
+    if options.background {
+        run_in_background(&mut test, options.timeout);
+    } else {
+        test.process_group(0);
+    }
     test.env("TMPDIR", &options.directory);
     // Docker's clients spend nearly half of a short command on garbage collection.
     test.env("GOGC", "off").env("GOMEMLIMIT", "256MiB");
@@ -111,6 +123,21 @@ fn sandboxed(options: &Options) -> io::Result<Command> {
     Ok(test)
 }
 
+fn run_in_background(test: &mut Command, cpu_seconds: u32) {
+    let lower_priority = move || {
+        // With autogroups the kernel shares the CPUs among sessions first, and each daemon of a cluster has its own.
+        setsid()?;
+        // Kernels without autogroups lack the file.
+        let _ = fs::write("/proc/self/autogroup", "19");
+        // SAFETY: the call takes no pointers.
+        Errno::result(unsafe { libc::setpriority(libc::PRIO_PROCESS, 0, 19) })?;
+        setrlimit(Resource::RLIMIT_CORE, 0, 0)?;
+        Ok(setrlimit(Resource::RLIMIT_CPU, cpu_seconds.into(), u64::from(cpu_seconds) + 1)?)
+    };
+    // SAFETY: the closure only makes system calls. The standard library does not allocate for so short a path.
+    unsafe { test.pre_exec(lower_priority) };
+}
+
 /// Also reaps the orphans of the test.
 fn wait_for(test: Pid) -> io::Result<Exit> {
     loop {
@@ -122,6 +149,7 @@ fn wait_for(test: Pid) -> io::Result<Exit> {
         }
         match waitpid(None, None) {
             Ok(WaitStatus::Exited(pid, code)) if pid == test => return Ok(Exit::Code(code)),
+            Ok(WaitStatus::Signaled(pid, Signal::SIGXCPU, _)) if pid == test => return Ok(Exit::Timeout),
             Ok(WaitStatus::Signaled(pid, signal, _)) if pid == test => return Ok(Exit::Signal(signal as i32)),
             // EINVAL: an orphan was killed by a real-time signal, which nix cannot represent.
             Ok(_) | Err(Errno::EINTR | Errno::EINVAL) => {}

@@ -9,9 +9,14 @@ use serde_json::{Value, json};
 
 /// Runs a shell script as a test, and returns its exit status and output.
 fn supervise(timeout_seconds: &str, script: &str) -> (Value, String) {
+    supervise_with(&[], timeout_seconds, script)
+}
+
+fn supervise_with(options: &[&str], timeout_seconds: &str, script: &str) -> (Value, String) {
     let directory = tempfile::tempdir().unwrap();
     let mut command = Command::new(env!("CARGO_BIN_EXE_stack-test-runner"));
     command.args(["supervise", "--root", "--timeout", timeout_seconds, "--directory"]).arg(directory.path());
+    command.args(options);
     let output = command.args(["--", "sh", "-c", script]).env("DOCKER_HOST", "unix:///nowhere").output().unwrap();
     let text = String::from_utf8(output.stderr).unwrap();
     assert!(output.status.success(), "{text}");
@@ -28,6 +33,13 @@ fn a_daemon_ends_with_its_test() {
 #[test]
 fn a_test_that_hangs_is_killed() {
     assert_eq!(supervise("1", "sleep 1000").0, "Timeout");
+}
+
+#[test]
+fn a_background_test_has_the_lowest_priority_and_a_limit_of_cpu_time() {
+    let (exit, output) = supervise_with(&["--background"], "120", "nice; ulimit -t");
+    assert_eq!((exit, &*output), (json!({"Code": 0}), "19\n120\n"));
+    assert_eq!(supervise_with(&["--background"], "1", "while :; do :; done").0, "Timeout");
 }
 
 #[test]
