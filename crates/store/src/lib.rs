@@ -752,15 +752,6 @@ impl Store {
         }
     }
 
-    /// Takes a snapshot now.
-    ///
-    /// # Errors
-    /// Fails if this controller has stopped.
-    pub async fn make_snapshot(&self) -> Result<(), ReadError> {
-        let triggered = self.inner.raft.trigger().snapshot().await;
-        triggered.map_err(|fatal| ReadError::Stopped { reason: fatal.to_string() })
-    }
-
     /// The timeouts and limits in effect.
     #[must_use]
     pub fn tuning(&self) -> &Tuning {

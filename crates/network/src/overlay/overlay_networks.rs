@@ -182,16 +182,6 @@ impl Overlay {
         self.lock().problems.clone()
     }
 
-    /// The host's desired table in `nft` syntax; empty without networks.
-    #[must_use]
-    pub fn host_table_text(&self) -> String {
-        let (desired, lost) = {
-            let state = self.lock();
-            (state.wanted.clone().unwrap_or_default(), state.containers.lost())
-        };
-        host_table(&self.config, &desired, &lost).map(|table| table.to_string()).unwrap_or_default()
-    }
-
     /// Reconciles every two seconds. Runs until dropped.
     pub async fn keep(&self) {
         let mut ticks = tokio::time::interval(CHECK_INTERVAL);
