@@ -33,7 +33,7 @@ test-packages: preflight
 	@scripts/install-packages $(TEST_PACKAGES)
 	@scripts/test-clients
 
-# All programs for this machine, as they are released, in target/release.
+# All programs for this machine, in target/release. `dist` adds link-time optimisation.
 build: packages
 	@from=$$(scripts/build) && mkdir -p target/release && \
 		cp --remove-destination "$$from"/{stack,stackd,stack-shim,stack-tunnel,stack-proxy,visits-web,visits-worker} target/release
@@ -90,7 +90,7 @@ test-full: test-packages
 	@scripts/install-packages libseccomp-dev pkg-config
 	@scripts/build-releases
 	@$(if $(TESTS),,$(MAKE) --no-print-directory dist)
-	@$(if $(TESTS),,SOAK_PROGRAMS="$(abspath $(TARGET))/$$(rustc --print host-tuple)/release") scripts/test full $(TESTS)
+	@$(if $(TESTS),,SOAK_PROGRAMS="$(abspath $(TARGET))/$$(rustc --print host-tuple)/release-lto") scripts/test full $(TESTS)
 	@$(if $(TESTS),,$(MAKE) --no-print-directory test-release)
 
 # Generated cases for stackd and a real dockerd: `make differential KIND=builds SEEDS=500 COUNT=1000`.
