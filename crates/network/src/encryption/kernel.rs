@@ -89,13 +89,13 @@ pub fn prepare(host: &File, name: &str, link: &Link, mtu: u16, address: Ipv6Addr
     Ok(changed)
 }
 
-/// Configures an in-kernel interface and returns its state. `said` holds the last configured peer endpoints. A peer
+/// Configures an in-kernel interface and returns its state. `configured` holds the last configured peer endpoints. A peer
 /// whose configured endpoint is unchanged keeps the endpoint that it was last seen at.
 pub fn set(
     host: &File,
     name: &str,
     settings: &Settings,
-    message: &BTreeMap<PublicKey, SocketAddr>,
+    configured: &BTreeMap<PublicKey, SocketAddr>,
 ) -> Result<(Vec<PeerState>, bool), KernelError> {
     let what = || refused(|| format!("configure the WireGuard interface {name}"));
     let connection = wireguard(host)?;
@@ -108,7 +108,7 @@ pub fn set(
     let new: Vec<_> = settings
         .peers
         .iter()
-        .filter(|peer| !present.contains(&peer.public_key) || message.get(&peer.public_key) != Some(&peer.endpoint))
+        .filter(|peer| !present.contains(&peer.public_key) || configured.get(&peer.public_key) != Some(&peer.endpoint))
         .collect();
     let changed = !is_own || new_port || !gone.is_empty() || !new.is_empty();
     if !changed {

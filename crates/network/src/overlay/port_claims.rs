@@ -75,7 +75,7 @@ impl PortClaims {
         if self.is_forwarded != before
             && let Err(error) = local.records.put_port_conflicts(&self.decided().collect::<Vec<_>>())
         {
-            tracing::warn!(%error, "could not save who had a published port first");
+            tracing::warn!(error = stack_faults::full_text(&error), "could not save who had a published port first");
         }
         self.without_withheld(desired)
     }

@@ -199,7 +199,7 @@ impl World {
             .is_some_and(|last| last.incarnation == message.incarnation && last.sequence >= message.sequence);
         self.must(Command::DeclareStandalone { node, declaration: message, standalone: standalone.clone() })?;
         if !is_late && !are_as_declared(&self.state, node, &standalone) {
-            return Err(format!("{}: its guests are not what it said", self.name(node)));
+            return Err(format!("{}: its standalone containers are not as declared", self.name(node)));
         }
         Ok(())
     }
