@@ -50,7 +50,6 @@ use crate::description;
 use crate::docker_cluster::SwarmHost;
 use crate::docker_link;
 use crate::drain::Drain;
-use crate::format;
 use crate::listen_address;
 use crate::member_tasks::MemberTasks;
 use crate::membership;
@@ -58,6 +57,7 @@ use crate::registration::Registration;
 use crate::registry::ClusterCatalogue;
 use crate::sharing;
 use crate::shutdown;
+use crate::state_directory;
 use crate::switch::Switch;
 
 /// A fatal error, for the log.
@@ -148,9 +148,7 @@ pub async fn run(configuration: Configuration) -> Result<Ending, Failure> {
     };
     make(&configuration.state_directory, 0o700)?;
     make(&configuration.run_directory, 0o755)?;
-    let _lock = lock(&configuration.state_directory)?;
-    format::open(&configuration.state_directory)?;
-    crate::encryption_at_rest::open(&configuration.state_directory, &configuration.encryption_at_rest).await?;
+    let _lock = state_directory::open(&configuration.state_directory, &configuration.encryption_at_rest).await?;
     let engine = Engine::open(EngineConfig {
         containers: ContainersConfig {
             root: configuration.state_directory.clone(),
@@ -245,19 +243,6 @@ pub async fn run(configuration: Configuration) -> Result<Ending, Failure> {
     }
     daemon.shut_down(with_host).await;
     outcome
-}
-
-/// Locks the state directory, because two daemons would undo each other's work.
-fn lock(directory: &Path) -> Result<nix::fcntl::Flock<std::fs::File>, Failure> {
-    let path = directory.join("stackd.lock");
-    let file = std::fs::OpenOptions::new()
-        .create(true)
-        .truncate(false)
-        .write(true)
-        .open(&path)
-        .map_err(|error| format!("cannot open {}: {error}", path.display()))?;
-    nix::fcntl::Flock::lock(file, nix::fcntl::FlockArg::LockExclusiveNonblock)
-        .map_err(|(_, error)| format!("another stackd is using {}: {error}", directory.display()).into())
 }
 
 impl Daemon {

@@ -40,11 +40,11 @@ pub enum EncryptionError {
     #[error("the key for `encryption_at_rest` from {from} is invalid")]
     Key { from: String, source: KeyError },
     #[error(
-        "{} is encrypted with key {needed}, but `encryption_at_rest` provides {provided}. Nothing was changed: add the previous key \
-         as a second line. If it is lost, see \"Lost keys\" in docs/secure/encryption-at-rest.md",
+        "{} is encrypted with key {needed}, but `encryption_at_rest` provides {provided}. Nothing was changed: {remedy}. If it is \
+         lost, see \"Lost keys\" in docs/secure/encryption-at-rest.md",
         directory.display()
     )]
-    MissingKey { directory: PathBuf, needed: String, provided: String },
+    MissingKey { directory: PathBuf, needed: String, provided: String, remedy: &'static str },
     #[error("cannot convert {} to the current key", path.display())]
     Convert { path: PathBuf, source: io::Error },
     #[error(transparent)]
@@ -118,11 +118,17 @@ fn at(path: &Path) -> impl FnOnce(io::Error) -> EncryptionError {
     move |source| EncryptionError::Convert { path, source }
 }
 
-/// Attaches the keyring to the state directory, and converts all files that have secrets to its first key.
-pub async fn open(directory: &Path, settings: &Settings) -> Result<(), EncryptionError> {
+/// A keyring that has every key of its state directory.
+pub struct Attached {
+    keyring: Keyring,
+    in_use: BTreeSet<String>,
+}
+
+/// Attaches the keyring to the state directory, so that its files can be read. Changes none of them.
+pub async fn attach(directory: &Path, settings: &Settings) -> Result<Attached, EncryptionError> {
     let keyring = Keyring::new(settings.keys().await?, !settings.decrypt);
     let path = directory.join(MARK);
-    let mut in_use = match fs::read(&path) {
+    let in_use: BTreeSet<String> = match fs::read(&path) {
         Ok(text) => serde_json::from_slice::<Mark>(&text).map_err(|error| at(&path)(error.into()))?.keys,
         // Without a key, the engine would take the records of its containers for corrupt ones.
         Err(_) if format::is_encrypted(directory) && keyring.ids().next().is_none() => ["unknown".to_owned()].into(),
@@ -131,27 +137,46 @@ pub async fn open(directory: &Path, settings: &Settings) -> Result<(), Encryptio
     };
     let provided: Vec<String> = keyring.ids().map(|id| id.to_string()).collect();
     if let Some(needed) = in_use.iter().find(|key| *key != PLAIN && !provided.contains(key)) {
-        let provided = if provided.is_empty() { "no key".to_owned() } else { provided.join(", ") };
-        return Err(EncryptionError::MissingKey { directory: directory.to_owned(), needed: needed.clone(), provided });
+        let (provided, remedy) = if provided.is_empty() {
+            ("no key".to_owned(), "configure that key")
+        } else {
+            (provided.join(", "), "add the previous key as a second line")
+        };
+        return Err(EncryptionError::MissingKey {
+            directory: directory.to_owned(),
+            needed: needed.clone(),
+            provided,
+            remedy,
+        });
     }
     stack_keyring::attach(directory, keyring.clone());
-    let target = keyring.current().map_or_else(|| PLAIN.to_owned(), |id| id.to_string());
-    if in_use.iter().ne([&target]) {
-        let mark = |keys| {
-            let write = || stack_durable::write(&path, stack_durable::PRIVATE, &serde_json::to_vec(&Mark { keys })?);
-            write().map_err(at(&path))
-        };
-        in_use.insert(target.clone());
-        mark(in_use)?;
-        // An earlier release would take encrypted records for corrupt ones, and discard their containers.
-        format::set_encrypted(directory, true)?;
-        crash_point!("keyring.announced");
-        convert_state(directory, &keyring)?;
-        crash_point!("keyring.converted");
-        mark([target.clone()].into())?;
-        tracing::info!(key = target, "converted the state directory; earlier keys are no longer needed");
+    Ok(Attached { keyring, in_use })
+}
+
+impl Attached {
+    /// Converts all files that have secrets to the first key.
+    pub fn convert(self, directory: &Path) -> Result<(), EncryptionError> {
+        let Self { keyring, mut in_use } = self;
+        let path = directory.join(MARK);
+        let target = keyring.current().map_or_else(|| PLAIN.to_owned(), |id| id.to_string());
+        if in_use.iter().ne([&target]) {
+            let mark = |keys| {
+                let write =
+                    || stack_durable::write(&path, stack_durable::PRIVATE, &serde_json::to_vec(&Mark { keys })?);
+                write().map_err(at(&path))
+            };
+            in_use.insert(target.clone());
+            mark(in_use)?;
+            // An earlier release would take encrypted records for corrupt ones, and discard their containers.
+            format::set_encrypted(directory, true)?;
+            crash_point!("keyring.announced");
+            convert_state(directory, &keyring)?;
+            crash_point!("keyring.converted");
+            mark([target.clone()].into())?;
+            tracing::info!(key = target, "converted the state directory; earlier keys are no longer needed");
+        }
+        Ok(format::set_encrypted(directory, keyring.current().is_some())?)
     }
-    Ok(format::set_encrypted(directory, keyring.current().is_some())?)
 }
 
 fn children(directory: &Path) -> Result<Vec<PathBuf>, EncryptionError> {
@@ -227,6 +252,10 @@ fn convert_file(path: &Path, keyring: &Keyring) -> Result<(), EncryptionError> {
 mod tests {
     use super::*;
 
+    async fn open(directory: &Path, settings: &Settings) -> Result<(), EncryptionError> {
+        attach(directory, settings).await?.convert(directory)
+    }
+
     fn printing(keys: &str) -> Settings {
         let lines: Vec<String> = keys.chars().map(|letter| letter.to_string().repeat(32)).collect();
         Settings { key_command: Some(vec!["echo".to_owned(), lines.join("\n")]), ..Settings::default() }
@@ -236,7 +265,7 @@ mod tests {
     async fn a_start_without_the_key_changes_nothing_and_decryption_restores_the_format() {
         let place = tempfile::tempdir().expect("a directory");
         let (directory, file) = (place.path(), place.path().join("before-upgrade/format-1/agent/assignment.json"));
-        format::open(directory).expect("opened");
+        format::check(directory).and_then(|format| format.upgrade(directory)).expect("opened");
         fs::create_dir_all(file.parent().expect("a parent")).expect("created");
         fs::write(&file, "{\"password\"}").expect("written");
         let (format, read) =

@@ -3,6 +3,7 @@
 
 use std::fs::{self, File};
 use std::io::{self};
+use std::num::NonZeroU32;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
@@ -31,6 +32,13 @@ struct Mark {
     encrypted: bool,
 }
 
+/// The part of [`Mark`] that every later format keeps.
+#[derive(Deserialize)]
+struct Version {
+    format: NonZeroU32,
+    release: Option<String>,
+}
+
 impl Mark {
     fn is_encrypted(&self) -> bool {
         self.encrypted || self.format == ENCRYPTED_FORMAT
@@ -55,7 +63,7 @@ pub enum FormatError {
          install {release} or a later release"
     )]
     NewerProtocol { path: PathBuf, protocol: u32, release: String },
-    #[error("cannot read the format in {path}")]
+    #[error("{path} is damaged. Nothing was changed: see \"A damaged format.json\" in docs/operate/upgrades.md")]
     Damaged { path: PathBuf, source: serde_json::Error },
     #[error("cannot {action} {path}")]
     Disk {
@@ -71,35 +79,42 @@ fn disk(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> FormatEr
     move |source| FormatError::Disk { action, path, source }
 }
 
-/// Opens a state directory from this or an earlier release.
+/// The format of a state directory from this or an earlier release.
+pub struct Readable(Option<Mark>);
+
+/// Changes nothing.
 ///
 /// # Errors
-/// Fails if a newer release wrote it, or on an I/O error.
-pub fn open(directory: &Path) -> Result<(), FormatError> {
-    let found = read_mark(directory)?;
-    match found.clone() {
-        Some(Mark { format, release, .. }) if format > PROTOCOL_FORMAT => {
-            return Err(FormatError::Newer { path: directory.to_owned(), format, release });
-        }
+/// Fails if a newer release wrote the directory, or its format cannot be read.
+pub fn check(directory: &Path) -> Result<Readable, FormatError> {
+    match read_mark(directory)? {
         Some(Mark { protocol: Some(protocol), release, .. }) if protocol > PROTOCOL => {
-            return Err(FormatError::NewerProtocol { path: directory.to_owned(), protocol, release });
+            Err(FormatError::NewerProtocol { path: directory.to_owned(), protocol, release })
         }
-        Some(_) | None => {}
+        found => Ok(Readable(found)),
     }
-    // A new host has no state files to back up.
-    let is_in_use = found.is_some() || directory.join("images").exists() || directory.join("identity.json").exists();
-    let format = found.as_ref().map_or(1, |mark| mark.format);
-    if is_in_use && format < FORMAT {
-        keep_records(directory, format)?;
-        let release = found.as_ref().map_or("an earlier release", |mark| mark.release.as_str());
-        tracing::info!(
-            from = format,
-            to = FORMAT,
-            "upgraded the state directory of {release}; a backup of its state files is kept in {KEPT} until `stack \
-             cluster confirm-upgrade`"
-        );
+}
+
+impl Readable {
+    /// Backs up the state files of an older format, and records this release.
+    pub fn upgrade(self, directory: &Path) -> Result<(), FormatError> {
+        let Self(found) = self;
+        // A new host has no state files to back up.
+        let is_in_use =
+            found.is_some() || directory.join("images").exists() || directory.join("identity.json").exists();
+        let format = found.as_ref().map_or(1, |mark| mark.format);
+        if is_in_use && format < FORMAT {
+            keep_records(directory, format)?;
+            let release = found.as_ref().map_or("an earlier release", |mark| mark.release.as_str());
+            tracing::info!(
+                from = format,
+                to = FORMAT,
+                "upgraded the state directory of {release}; a backup of its state files is kept in {KEPT} until `stack \
+                 cluster confirm-upgrade`"
+            );
+        }
+        update_mark(directory, |_, _| {})
     }
-    update_mark(directory, |_, _| {})
 }
 
 pub fn is_encrypted(directory: &Path) -> bool {
@@ -118,11 +133,18 @@ pub fn require_own_protocol(directory: &Path) -> Result<(), FormatError> {
 
 fn read_mark(directory: &Path) -> Result<Option<Mark>, FormatError> {
     let path = directory.join(MARK);
-    match fs::read(&path) {
-        Ok(text) => serde_json::from_slice(&text).map(Some).map_err(|source| FormatError::Damaged { path, source }),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(disk("read", &path)(error)),
+    let text = match fs::read(&path) {
+        Ok(text) => text,
+        Err(error) if error.kind() == io::ErrorKind::NotFound && !path.is_symlink() => return Ok(None),
+        Err(error) => return Err(disk("read", &path)(error)),
+    };
+    let damaged = |source| FormatError::Damaged { path: path.clone(), source };
+    let Version { format, release } = serde_json::from_slice(&text).map_err(damaged)?;
+    if format.get() > PROTOCOL_FORMAT {
+        let release = release.unwrap_or_else(|| "(unknown)".to_owned());
+        return Err(FormatError::Newer { path: directory.to_owned(), format: format.get(), release });
     }
+    serde_json::from_slice(&text).map(Some).map_err(damaged)
 }
 
 /// Writes the lowest format that can express the encryption and the protocol after `change`.
@@ -209,6 +231,10 @@ pub fn confirm(directory: &Path) -> Result<bool, FormatError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn open(directory: &Path) -> Result<(), FormatError> {
+        check(directory)?.upgrade(directory)
+    }
 
     #[test]
     fn an_older_directory_keeps_its_records_and_a_newer_one_is_refused_unchanged() {

@@ -28,6 +28,7 @@ mod resolver;
 mod role;
 mod sharing;
 mod shutdown;
+mod state_directory;
 mod switch;
 
 use std::process::ExitCode;
