@@ -1,6 +1,6 @@
 //! Pure. The progress of a deploy: messages, and whether to continue waiting.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use stack_api::views::{ServiceView, StackStatus, TaskView};
 use stack_model::report::{CREATING, STARTING};
@@ -10,6 +10,8 @@ use stack_model::{DesiredState, Milliseconds, Phase, ServiceKey, Slot, Timestamp
 pub const CRASH_LOOP_RESTARTS: u32 = 3;
 /// How long to wait for an unschedulable task to be placed on a node.
 const PLACEMENT_TIMEOUT: Milliseconds = Milliseconds::from_seconds(3);
+/// How long an exit says more about a task than its readiness.
+const RECENT_EXIT: Milliseconds = Milliseconds::from_seconds(60);
 
 /// What to do next.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -71,7 +73,8 @@ pub fn ignore_updates(status: &mut StackStatus, started_all: bool) {
 pub struct Progress {
     /// Whether the lines include the routine steps of tasks, which are noise in a log.
     shows_steps: bool,
-    printed: Vec<(String, String)>,
+    /// The summaries that were printed for each service, oldest first.
+    printed: BTreeMap<String, Vec<String>>,
     converged_since: Option<Timestamp>,
     restarts: u32,
     rejected_since: Option<Timestamp>,
@@ -93,12 +96,13 @@ impl Progress {
         for service in status.services.iter().filter(|service| is_shown(service)) {
             let key = service.key.service.to_string();
             let text = summary(service, &status.tasks, self.shows_steps);
-            match self.printed.iter_mut().find(|(message, _)| *message == key) {
-                Some((_, before)) if *before == text => continue,
-                Some((_, before)) => before.clone_from(&text),
-                None => self.printed.push((key.clone(), text.clone())),
+            let printed = self.printed.entry(key.clone()).or_default();
+            // A crash loop alternates between the same few summaries.
+            let is_repeated = !self.shows_steps && !service.converged && printed.contains(&text);
+            if !is_repeated && printed.last() != Some(&text) {
+                changed_lines.push(format!("{key:<16} {text}"));
+                printed.push(text);
             }
-            changed_lines.push(format!("{key:<16} {text}"));
         }
         changed_lines
     }
@@ -176,6 +180,19 @@ impl Progress {
         let well_for = now.since(*self.converged_since.get_or_insert(now));
         if well_for >= stable { Outcome::Done } else { Outcome::Wait(Some(Milliseconds(stable.0 - well_for.0))) }
     }
+}
+
+/// For each service, a task that is ready but failed a moment ago, and so may be between two crashes.
+pub fn recent_crashes(status: &StackStatus, now: Timestamp) -> Vec<String> {
+    let crash = |task: &TaskView| {
+        let exit = task.exits.last().filter(|exit| exit.code != 0 && now.since(exit.time) < RECENT_EXIT)?;
+        let (name, ago) = (crate::commands::list::task_name(task), crate::output::ago(exit.time, now));
+        Some(format!("{name} on {} was restarted {ago} ago: {}", task.node_name, exit.reason))
+    };
+    let of_service = |service: &ServiceView| {
+        status.tasks.iter().filter(|task| task.service == service.key && task.current && task.ready).find_map(crash)
+    };
+    status.services.iter().filter_map(of_service).collect()
 }
 
 pub fn because(task: &TaskView) -> String {
@@ -292,6 +309,37 @@ pub(crate) mod tests {
             });
             assert_eq!(lines, expected);
         }
+    }
+
+    #[test]
+    fn a_log_shows_each_state_of_a_crash_loop_once() {
+        for (is_terminal, expected) in [(true, [1, 1, 1, 1]), (false, [1, 1, 0, 0])] {
+            let (mut progress, mut status) = (Progress::new(is_terminal), job(2, 0, 0, None));
+            let lines = [None, Some("ended"), None, Some("ended")].map(|message| {
+                status.tasks[0].message = message.map(str::to_owned);
+                progress.changed_lines(&status).len()
+            });
+            assert_eq!(lines, expected);
+        }
+    }
+
+    #[test]
+    fn a_ready_task_is_named_for_a_minute_after_its_crash() {
+        let mut status = job(0, 0, 1, None);
+        status.tasks[0].ready = true;
+        let (time, reason) = (Timestamp(1_000), "ended with exit code 1".to_owned());
+        status.tasks[0].exits.push(stack_model::report::Exit {
+            started_at: time,
+            time,
+            code: 1,
+            out_of_memory: false,
+            reason,
+        });
+        assert_eq!(
+            recent_crashes(&status, Timestamp(3_000)),
+            ["job.1 on node1 was restarted 2s ago: ended with exit code 1"]
+        );
+        assert!(recent_crashes(&status, Timestamp(61_000)).is_empty());
     }
 
     #[test]

@@ -18,7 +18,7 @@ pub enum TaskCommand {
     Exec(ExecArguments),
     /// Copy files from or to a task
     Cp(CopyArguments),
-    /// Run a one-off command, such as a migration or shell, in a new container configured like a service
+    /// Run a one-off command in a new container that is configured like a service
     Run(RunArguments),
     /// Forward local ports to a task, whether or not its ports are published
     PortForward(PortForwardArguments),

@@ -147,7 +147,13 @@ pub async fn wait_for(client: &Client, stack: &str, goal: Goal<'_>, timeout: Tim
             progress::ignore_updates(&mut status, goal.must_run);
         }
         match progress.evaluate(&status, goal.stable, output::now()) {
-            Outcome::Done => return Ok(()),
+            Outcome::Done => {
+                // No release has watched the tasks of a deploy that changed nothing.
+                if goal.revision.is_some() && !goal.is_own {
+                    progress::recent_crashes(&status, output::now()).iter().for_each(|crash| output::warning(crash));
+                }
+                return Ok(());
+            }
             Outcome::Failed { reason, task } => {
                 if let Some(task) = task {
                     show_last_lines(client, &task).await;
@@ -283,8 +289,15 @@ fn one_shot_service(status: &StackStatus) -> Option<&ServiceName> {
     let is_job =
         |task: &TaskView| status.services.iter().any(|service| service.key == task.service && service.job.is_some());
     // The exits are also known while the task is in its next attempt.
-    let succeeds = |task: &TaskView| task.exits.last().map(|exit| exit.code).or(task.exit_code) == Some(0);
-    let is_looping = |task: &&TaskView| task.restarts > 0 && !task.ready && succeeds(task) && !is_job(task);
+    let code = |task: &TaskView| task.exits.last().map(|exit| exit.code).or(task.exit_code);
+    let has_failed_successor = |task: &TaskView| {
+        let mut later =
+            status.tasks.iter().filter(|other| other.service == task.service && other.created_at > task.created_at);
+        later.any(|other| code(other).is_some_and(|code| code != 0))
+    };
+    let is_looping = |task: &&TaskView| {
+        task.restarts > 0 && !task.ready && code(task) == Some(0) && !is_job(task) && !has_failed_successor(task)
+    };
     status.tasks.iter().find(is_looping).map(|task| &task.service.service)
 }
 
@@ -352,5 +365,9 @@ mod tests {
             hint.starts_with("job ends with exit code 0: if it should run only once, set `restart: \"no\"`"),
             "{hint}"
         );
+        let successor =
+            TaskView { exit_code: Some(1), created_at: stack_model::Timestamp(1), ..status.tasks[0].clone() };
+        status.tasks.push(successor);
+        assert!(failure_hint("app", &status).starts_with("`stack ps app`"));
     }
 }
