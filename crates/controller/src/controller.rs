@@ -256,8 +256,7 @@ pub(crate) async fn prepare(state_directory: &Path) -> Result<(), BootstrapError
     if let Some(identity) = NodeIdentity::load(state_directory)? {
         return Err(BootstrapError::AlreadyMember { cluster_id: identity.cluster_id });
     }
-    remove_leftovers(state_directory)
-        .and_then(|()| Credentials::forget_document(state_directory))
+    prepare_new_member(state_directory)
         .map_err(|source| BootstrapError::Directory { path: state_directory.to_owned(), source })
 }
 
@@ -345,8 +344,7 @@ pub async fn join_cluster(state_directory: &Path, target: &JoinTarget) -> Result
     if let Some(identity) = NodeIdentity::load(state_directory)? {
         return Err(JoinClusterError::AlreadyMember { cluster_id: identity.cluster_id });
     }
-    remove_leftovers(state_directory)
-        .and_then(|()| Credentials::forget_document(state_directory))
+    prepare_new_member(state_directory)
         .map_err(|source| JoinClusterError::Directory { path: state_directory.to_owned(), source })?;
     let candidate = Candidate::take(state_directory)?;
     let identity = join(target, &candidate, None).await?;
@@ -356,23 +354,54 @@ pub async fn join_cluster(state_directory: &Path, target: &JoinTarget) -> Result
     Ok(identity)
 }
 
-/// Removes files left by an unfinished bootstrap or join. This is safe because the host has no identity yet, so it
-/// never used them as a cluster member.
-pub fn remove_leftovers(state_directory: &Path) -> io::Result<()> {
-    use std::os::unix::fs::DirBuilderExt as _;
-    std::fs::DirBuilder::new().recursive(true).mode(0o700).create(state_directory)?;
+/// Removes what an unfinished bootstrap or join has left on a host without an identity.
+fn prepare_new_member(state_directory: &Path) -> io::Result<()> {
+    // The agent starts only after the identity is written, and a host that leaves removes its directory.
+    if state_directory.join("agent").exists()
+        && let Some(log) = raft_directories(state_directory)?.first()
+    {
+        return Err(io::Error::other(format!(
+            "this host was a controller and has lost identity.json; {} may be the only copy of its cluster's state. Put that file \
+             back and restart stackd. If the cluster has other controllers or a backup, remove the directory instead",
+            log.display()
+        )));
+    }
+    remove_leftovers(state_directory)?;
+    Credentials::forget_document(state_directory)
+}
+
+fn raft_directories(state_directory: &Path) -> io::Result<Vec<PathBuf>> {
+    let mut directories = Vec::new();
     for entry in std::fs::read_dir(state_directory)? {
         let entry = entry?;
         if entry.file_name().to_string_lossy().starts_with("raft-") {
-            std::fs::remove_dir_all(entry.path())?;
+            directories.push(entry.path());
         }
     }
-    Ok(())
+    Ok(directories)
+}
+
+/// Removes the Raft logs of a host that is no controller.
+pub fn remove_leftovers(state_directory: &Path) -> io::Result<()> {
+    use std::os::unix::fs::DirBuilderExt as _;
+    std::fs::DirBuilder::new().recursive(true).mode(0o700).create(state_directory)?;
+    raft_directories(state_directory)?.iter().try_for_each(std::fs::remove_dir_all)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_the_log_of_an_unfinished_bootstrap_is_removed() {
+        let place = tempfile::tempdir().unwrap();
+        let (log, agent) = (place.path().join("raft-1"), place.path().join("agent"));
+        [&log, &agent].into_iter().try_for_each(std::fs::create_dir).unwrap();
+        assert!(prepare_new_member(place.path()).is_err() && log.exists());
+        std::fs::remove_dir(agent).unwrap();
+        prepare_new_member(place.path()).unwrap();
+        assert!(!log.exists());
+    }
 
     /// The daemon spawns these futures, so they must be `Send`.
     #[test]

@@ -213,3 +213,24 @@ fn a_host_that_has_lost_its_identity_joins_as_a_new_one() {
     cluster.wait_ready("shop/web", 2);
     cluster.down();
 }
+
+#[test]
+fn a_controller_that_has_lost_its_identity_keeps_its_log() {
+    let cluster = crate::cluster(1, 1, &[]);
+    cluster.stack_ok(&["secret", "create", "only-here", &cluster.file("secret", "text")]);
+    let file = cluster.host_directory("node1").join("state/identity.json");
+    cluster.dev(&["kill", "node1"]);
+    let identity = std::fs::read(&file).unwrap();
+    std::fs::remove_file(&file).unwrap();
+    cluster.dev(&["restart", "node1"]);
+    let init = on(&cluster, "node1", &["cluster", "init", "--advertise", &address(&cluster, "node1")]);
+    assert!(!init.status.success() && text(&init).contains("may be the only copy"), "{}", text(&init));
+    cluster.dev(&["kill", "node1"]);
+    std::fs::write(&file, identity).unwrap();
+    cluster.dev(&["restart", "node1"]);
+    cluster.wait("the secret", || {
+        let secrets = text(&cluster.stack(&["secret", "ls"]));
+        if secrets.contains("only-here") { Ok(()) } else { Err(secrets) }
+    });
+    cluster.down();
+}
