@@ -185,3 +185,28 @@ fn a_task_finds_its_volume_or_waits() {
     assert_eq!(rows(&cluster), "empty");
     cluster.down();
 }
+
+#[test]
+fn a_volume_with_a_damaged_record_is_restored_from_its_own_files() {
+    let cluster = cluster(1, 1, &[]);
+    cluster.stack_ok(&["deploy", &cluster.file("app.yml", &database("one", VOLUME))]);
+    cluster.stack_ok(&["exec", "shop/db", "sh", "-c", "echo kept >/data/rows"]);
+    let host = cluster.host_directory("node1");
+    let (volume, aside) = (host.join("state/volumes/shop_rows"), host.join("shop_rows.damaged"));
+    cluster.dev(&["kill", "node1"]);
+    std::fs::write(volume.join("volume.json"), "").unwrap();
+    cluster.dev(&["restart", "node1"]);
+    waits_for_its_volume(&cluster);
+    let log = std::fs::read_to_string(host.join("log/stackd.log")).unwrap();
+    assert!(log.contains("shop_rows/volume.json is damaged"), "{log}");
+
+    cluster.stack_ok(&["stop", "shop/db"]);
+    std::fs::rename(&volume, &aside).unwrap();
+    let archive = cluster.file("rows.tar", "");
+    let flags = ["--numeric-owner", "--xattrs", "--acls", "--sparse", "-cf", &archive, "."];
+    assert!(std::process::Command::new("tar").current_dir(aside.join("_data")).args(flags).status().unwrap().success());
+    cluster.stack_ok(&["volume", "restore", "shop_rows", &archive, "--node", "node1"]);
+    cluster.stack_ok(&["start", "shop/db"]);
+    assert_eq!(cluster.stack_ok(&["exec", "shop/db", "cat", "/data/rows"]).trim(), "kept");
+    cluster.down();
+}

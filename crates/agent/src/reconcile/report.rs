@@ -44,9 +44,9 @@ pub fn report(want: &Assignment, have: &Observed, inputs: PlanInputs<'_>) -> Rep
 /// The reason and remedies for a task that is blocked by a missing volume.
 pub(crate) fn missing_volume(name: &str) -> String {
     format!(
-        "volume `{name}` is missing on this host, or was replaced by another volume. Promote its standby copy if \
-         it has one (stack volume promote {name}), restore a backup (stack backup restore {name}), or discard the \
-         data (stack volume forget {name})"
+        "volume `{name}` is missing on this host, or was replaced by another volume, unless the log of stackd names a \
+         damaged volume.json. Promote its standby copy if it has one (stack volume promote {name}), restore a backup \
+         (stack backup restore {name}), or discard the data (stack volume forget {name})"
     )
 }
 

@@ -67,6 +67,7 @@ impl Engine {
         volumes.set_listener(events.clone());
         networks.publish_in(Arc::clone(names.directory()));
         let mut loaded = records.load()?;
+        loaded.warnings.extend(volumes.unreadable().map(|error| stack_faults::full_text(&error)));
         if loaded.records.iter().any(|record| record.config.storage_size.is_some())
             && let Err(error) = roots.check_size_limit()
         {

@@ -444,8 +444,15 @@ impl Volumes {
     /// Looks up a volume by name.
     pub fn inspect(&self, name: &str) -> Result<Volume, VolumeError> {
         check_name(name)?;
+        let record = self.root.join(name).join(RECORD);
+        let damaged = |error| {
+            io::Error::other(format!(
+                "{} is damaged ({error}), but not the data: see \"Missing volumes\" in docs/deploy/data.md",
+                record.display()
+            ))
+        };
         let read = || -> io::Result<Volume> {
-            let volume: Volume = serde_json::from_slice(&fs::read(self.root.join(name).join(RECORD))?)?;
+            let volume: Volume = serde_json::from_slice(&fs::read(&record)?).map_err(damaged)?;
             // A record without its data does not count as a volume. Other storage is not checked, because it may hang.
             if volume.options.is_empty() {
                 fs::metadata(self.root.join(name).join("_data"))?;
@@ -475,16 +482,19 @@ impl Volumes {
     /// All volumes, sorted by name. Those with an unreadable record are skipped.
     #[must_use]
     pub fn list(&self) -> Vec<Volume> {
-        let mut all: Vec<Volume> = fs::read_dir(&self.root)
-            .map(|entries| {
-                entries
-                    .filter_map(Result::ok)
-                    .filter_map(|entry| self.inspect(entry.file_name().to_str()?).ok())
-                    .collect()
-            })
-            .unwrap_or_default();
+        let mut all: Vec<Volume> = self.inspect_all().filter_map(Result::ok).collect();
         all.sort_by(|one, other| one.name.cmp(&other.name));
         all
+    }
+
+    /// Why [`Volumes::list`] skips volumes.
+    pub(crate) fn unreadable(&self) -> impl Iterator<Item = VolumeError> {
+        self.inspect_all().filter_map(Result::err).filter(|error| matches!(error, VolumeError::Disk { .. }))
+    }
+
+    fn inspect_all(&self) -> impl Iterator<Item = Result<Volume, VolumeError>> {
+        let entries = fs::read_dir(&self.root).into_iter().flatten().filter_map(Result::ok);
+        entries.filter_map(|entry| Some(self.inspect(entry.file_name().to_str()?)))
     }
 
     /// Removes a volume and its data. `users` are the containers that use it.
