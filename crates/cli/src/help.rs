@@ -3,6 +3,7 @@
 #[cfg(test)]
 mod reference;
 
+use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Command, CommandFactory as _};
 
 use crate::arguments::Arguments;
@@ -41,9 +42,22 @@ pub fn command() -> Command {
     root.help_template(template)
 }
 
+/// Whether `stack` got options but no command. clap would list all commands in one line, also the hidden ones.
+pub fn lacks_command(error: &clap::Error) -> bool {
+    let parent = error.get(ContextKind::InvalidSubcommand);
+    error.kind() == ErrorKind::MissingSubcommand
+        && matches!(parent, Some(ContextValue::String(name)) if !name.contains(' '))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_missing_first_command_shows_the_groups() {
+        let lacks = |line: &str| lacks_command(&command().try_get_matches_from(line.split(' ')).unwrap_err());
+        assert!(lacks("stack --socket a") && !lacks("stack node --socket a"));
+    }
 
     #[test]
     fn each_command_is_in_one_group() {

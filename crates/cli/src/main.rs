@@ -31,6 +31,10 @@ fn main() -> std::process::ExitCode {
     let parsed = help::command().try_get_matches().and_then(|matches| Arguments::from_arg_matches(&matches));
     let arguments = match parsed {
         Ok(arguments) => arguments,
+        Err(error) if help::lacks_command(&error) => {
+            output::progress(help::command().render_help().to_string().trim_end());
+            return std::process::ExitCode::from(ExitCode::Usage as u8);
+        }
         Err(error) => {
             let words: Vec<String> = std::env::args_os().map(|word| word.to_string_lossy().into_owned()).collect();
             let Some(failure) = aliases::failure(&error, &words, &Arguments::command()) else { error.exit() };
