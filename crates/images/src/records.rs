@@ -6,7 +6,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use parking_lot::{Mutex, RwLock};
-use redb::{Database, ReadableDatabase as _, ReadableTable as _, TableDefinition, WriteTransaction};
+use redb::backends::InMemoryBackend;
+use redb::{
+    Database, ReadableDatabase as _, ReadableTable as _, StorageBackend as _, TableDefinition, WriteTransaction,
+};
 use serde::{Deserialize, Serialize};
 
 use crate::content::{Deferred, ImageLinks};
@@ -183,6 +186,17 @@ struct RecordCache {
 }
 
 impl RecordStore {
+    /// Fails if [`RecordStore::open`] would find the file corrupt. It opens a copy in memory, because opening may repair the file.
+    pub fn check(path: &Path) -> Result<(), RecordError> {
+        let content = match std::fs::read(path) {
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(()),
+            content => content.map_err(failed("read"))?,
+        };
+        let copy = InMemoryBackend::new();
+        copy.set_len(content.len() as u64).and_then(|()| copy.write(0, &content)).map_err(failed("read"))?;
+        Database::builder().create_with_backend(copy).map(drop).map_err(failed("open"))
+    }
+
     /// Opens or creates the database.
     ///
     /// # Errors

@@ -45,6 +45,8 @@ pub enum EncryptionError {
         directory.display()
     )]
     MissingKey { directory: PathBuf, needed: String, provided: String, remedy: &'static str },
+    #[error("{} is damaged. Nothing was changed: configure the key and remove the file, which is then recreated", path.display())]
+    Damaged { path: PathBuf, source: serde_json::Error },
     #[error("cannot convert {} to the current key", path.display())]
     Convert { path: PathBuf, source: io::Error },
     #[error(transparent)]
@@ -129,7 +131,9 @@ pub async fn attach(directory: &Path, settings: &Settings) -> Result<Attached, E
     let keyring = Keyring::new(settings.keys().await?, !settings.decrypt);
     let path = directory.join(MARK);
     let in_use: BTreeSet<String> = match fs::read(&path) {
-        Ok(text) => serde_json::from_slice::<Mark>(&text).map_err(|error| at(&path)(error.into()))?.keys,
+        Ok(text) => {
+            serde_json::from_slice::<Mark>(&text).map_err(|source| EncryptionError::Damaged { path, source })?.keys
+        }
         // Without a key, the engine would take the records of its containers for corrupt ones.
         Err(_) if format::is_encrypted(directory) && keyring.ids().next().is_none() => ["unknown".to_owned()].into(),
         Err(error) if error.kind() == io::ErrorKind::NotFound => [PLAIN.to_owned()].into(),

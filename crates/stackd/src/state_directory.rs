@@ -1,10 +1,12 @@
 //! Opens the state directory. Everything that can reject it is read before the first file is converted.
 
+use std::error::Error;
 use std::fs::{File, OpenOptions};
 use std::path::Path;
 
 use nix::fcntl::{Flock, FlockArg};
 use stack_identity::NodeIdentity;
+use stack_images::records::RecordStore;
 
 use crate::daemon::Failure;
 use crate::{encryption_at_rest, format};
@@ -14,10 +16,17 @@ pub async fn open(directory: &Path, encryption: &encryption_at_rest::Settings) -
     let lock = lock(directory)?;
     let format = format::check(directory)?;
     let keys = encryption_at_rest::attach(directory, encryption).await?;
-    NodeIdentity::load(directory)?;
+    let images = directory.join("images").join("images.redb");
+    NodeIdentity::load(directory).map_err(|error| unreadable(&error))?;
+    RecordStore::check(&images).map_err(|error| format!("{}: {}", images.display(), unreadable(&error)))?;
     format.upgrade(directory)?;
     keys.convert(directory)?;
     Ok(lock)
+}
+
+fn unreadable(error: &dyn Error) -> String {
+    let text = stack_faults::full_text(error);
+    format!("{text}. Nothing was changed: put the file back, or see docs/operate/hosts.md for what is lost without it")
 }
 
 /// Two daemons would undo each other's work.
@@ -48,7 +57,7 @@ mod tests {
 
     async fn rejection(directory: &Path) -> String {
         fs::write(directory.join("stackd.lock"), "").unwrap();
-        fs::create_dir(directory.join("images")).unwrap();
+        fs::create_dir_all(directory.join("images")).unwrap();
         let before = contents(directory);
         let error = open(directory, &encryption_at_rest::Settings::default()).await.unwrap_err();
         assert_eq!(contents(directory), before, "{error}");
@@ -58,12 +67,13 @@ mod tests {
     #[tokio::test]
     async fn a_rejected_directory_is_unchanged() {
         let encrypted = ("keyring.json", r#"{"keys":["86971b37"]}"#);
-        let cases: [(&[(&str, &str)], &str); 9] = [
+        let cases: [(&[(&str, &str)], &str); 10] = [
             (
                 &[("format.json", r#"{"format":3,"release":"0.2.0"}"#), encrypted],
                 "no key. Nothing was changed: configure",
             ),
             (&[encrypted], "provides no key"),
+            (&[("keyring.json", "")], "configure the key and remove the file"),
             (&[("format.json", r#"{"format":2,"release":"0.2.0"}"#), ("identity.json", "{")], "identity.json"),
             (&[("identity.json", "{")], "identity.json"),
             (&[("format.json", r#"{"format":5,"release":"9.1.0"}"#)], "install 9.1.0 or a later release"),
@@ -78,6 +88,15 @@ mod tests {
             let error = rejection(place.path()).await;
             assert!(error.contains(expected), "{files:?}: {error}");
         }
+    }
+
+    #[tokio::test]
+    async fn truncated_image_records_are_rejected_before_the_upgrade() {
+        let place = tempfile::tempdir().unwrap();
+        let images = place.path().join("images");
+        drop(stack_images::ImageStore::open(&images, Default::default()).unwrap());
+        OpenOptions::new().write(true).open(images.join("images.redb")).unwrap().set_len(5_000).unwrap();
+        assert!(rejection(place.path()).await.contains("images.redb"));
     }
 
     #[tokio::test]
