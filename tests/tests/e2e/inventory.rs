@@ -210,3 +210,29 @@ fn a_volume_with_a_damaged_record_is_restored_from_its_own_files() {
     assert_eq!(cluster.stack_ok(&["exec", "shop/db", "cat", "/data/rows"]).trim(), "kept");
     cluster.down();
 }
+
+#[test]
+fn status_shows_how_a_host_with_a_new_identity_gets_its_volume_back() {
+    let cluster = failover_cluster(2, 1, &[]);
+    cluster.stack_ok(&["node", "drain", "node1"]);
+    cluster.stack_ok(&["deploy", &cluster.file("app.yml", &database("one", VOLUME))]);
+    cluster.stack_ok(&["exec", "shop/db", "sh", "-c", "echo kept >/data/rows"]);
+    let token = cluster.file("token", &cluster.stack_ok(&["cluster", "token", "worker", "--quiet"]));
+    cluster.dev(&["kill", "node2"]);
+    std::fs::remove_file(cluster.host_directory("node2").join("state/identity.json")).unwrap();
+    cluster.dev(&["restart", "node2"]);
+    let [own, first] = ["node2", "node1"].map(|host| format!("{}:4600", cluster.host(host).address));
+    on_ok(&cluster, "node2", &["cluster", "join", "--token-file", &token, "--advertise", &own, &first]);
+    cluster.wait("a restore on the new node", || {
+        let status = text(&cluster.stack(&["status"]));
+        status.contains("stack volume restore shop_rows FILE --node node2-2 &&").then_some(()).ok_or(status)
+    });
+    let archive = cluster.host_directory("node1").join("rows.tar").display().to_string();
+    cluster.stack_ok(&["volume", "backup", "shop_rows", &archive, "--node", "node2-2"]);
+    cluster.stack_ok(&["stop", "shop"]);
+    cluster.stack_ok(&["volume", "restore", "shop_rows", &archive, "--node", "node2-2"]);
+    cluster.stack_ok(&["start", "shop"]);
+    cluster.stack_ok(&["node", "rm", "--force", "node2"]);
+    assert_eq!(cluster.stack_ok(&["exec", "shop/db", "cat", "/data/rows"]).trim(), "kept");
+    cluster.down();
+}

@@ -186,6 +186,8 @@ fn stranded(state: &State, Stranded { name, nodes, service }: &Stranded<'_>) -> 
             });
             // Without `--node`, the restore of a stopped service could mean the stranded copy.
             let node = copies::current_nodes(state, present).pop_first().or_else(|| location::of_users(state, present));
+            // A restore on a host that is down would fail, and leave the stacks stopped.
+            let node = node.map(|node| original.copied().filter(|_| !state.is_up(node)).unwrap_or(node));
             let node = node.map(|node| format!(" --node {}", node_name(state, node))).unwrap_or_default();
             format!("; `{stop} && stack volume restore {present} FILE{node} && {start}` then puts it in the place of the present data")
         });
