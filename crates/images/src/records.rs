@@ -192,6 +192,10 @@ impl RecordStore {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(()),
             content => content.map_err(failed("read"))?,
         };
+        // redb takes an empty file for a new database. The directory of blobs is created only after that is written.
+        if content.is_empty() && path.with_file_name("blobs").exists() {
+            return Err(failed("read")(std::io::Error::from(std::io::ErrorKind::UnexpectedEof)));
+        }
         let copy = InMemoryBackend::new();
         copy.set_len(content.len() as u64).and_then(|()| copy.write(0, &content)).map_err(failed("read"))?;
         Database::builder().create_with_backend(copy).map(drop).map_err(failed("open"))

@@ -95,8 +95,10 @@ mod tests {
         let place = tempfile::tempdir().unwrap();
         let images = place.path().join("images");
         drop(stack_images::ImageStore::open(&images, Default::default()).unwrap());
-        OpenOptions::new().write(true).open(images.join("images.redb")).unwrap().set_len(5_000).unwrap();
-        assert!(rejection(place.path()).await.contains("images.redb"));
+        for length in [5_000, 0] {
+            OpenOptions::new().write(true).open(images.join("images.redb")).unwrap().set_len(length).unwrap();
+            assert!(rejection(place.path()).await.contains("images.redb"));
+        }
     }
 
     #[tokio::test]
