@@ -20,8 +20,12 @@ pub use stream::{ByteStream, open_stream, seal_stream};
 
 /// Maximum scrypt work factor. 2^20 rounds take seconds, while a corrupt file could demand hours.
 const MAX_WORK: u8 = 20;
+/// The work factor of new backups, which needs 256 MiB. age would time the CPU, and choose a weak one under load, or one above
+/// [`MAX_WORK`].
+const WORK: u8 = 18;
 
 /// The passphrase or public keys used to encrypt a file.
+#[derive(Clone)]
 pub enum Lock {
     Passphrase(SecretString),
     /// Any one of these recipients can decrypt the file.
@@ -147,7 +151,11 @@ impl Key {
 
 fn encryptor(lock: &Lock) -> Result<Encryptor, SealError> {
     Ok(match lock {
-        Lock::Passphrase(passphrase) => Encryptor::with_user_passphrase(passphrase.clone()),
+        Lock::Passphrase(passphrase) => {
+            let mut recipient = scrypt::Recipient::new(passphrase.clone());
+            recipient.set_work_factor(WORK);
+            Encryptor::with_recipients(std::iter::once(&recipient as &dyn age::Recipient))?
+        }
         Lock::Recipients(recipients) => {
             Encryptor::with_recipients(recipients.iter().map(|recipient| recipient as &dyn age::Recipient))?
         }

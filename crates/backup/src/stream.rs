@@ -37,9 +37,11 @@ impl Write for SharedBuffer {
 }
 
 /// Encrypts a stream. The output is finalized only if the input ends without an error.
-pub fn seal_stream(content: ByteStream, lock: &Lock) -> Result<ByteStream, SealError> {
-    let output = SharedBuffer::default();
-    let writer = encryptor(lock)?.wrap_output(output.clone())?;
+pub async fn seal_stream(content: ByteStream, lock: &Lock) -> Result<ByteStream, SealError> {
+    let (output, lock) = (SharedBuffer::default(), lock.clone());
+    // scrypt takes seconds on a busy host. Meanwhile the connection of `content` must answer pings.
+    let encryptor = stack_spawn::spawn_blocking(move || encryptor(&lock)).await.map_err(io::Error::other)??;
+    let writer = encryptor.wrap_output(output.clone())?;
     let sealed = futures::stream::try_unfold((content, Some(writer), output), async |(mut content, writer, output)| {
         let Some(mut writer) = writer else { return Ok(None) };
         let writer = match content.try_next().await? {
@@ -130,11 +132,21 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn a_passphrase_has_a_fixed_work_factor_and_blocks_no_other_task() {
+        let other = stack_spawn::spawn(async {});
+        let sealed = seal_stream(stream(b"state"), &Lock::passphrase("a passphrase for this test").unwrap()).await;
+        assert!(other.is_finished());
+        let sealed = collect(sealed.unwrap()).await.unwrap();
+        let header = String::from_utf8_lossy(&sealed);
+        assert!(header.lines().any(|line| line.starts_with("-> scrypt ") && line.ends_with(" 18")), "{header}");
+    }
+
+    #[tokio::test]
     async fn stream_decrypts_only_if_complete() {
         let identity = age::x25519::Identity::generate();
         let (lock, key) = (Lock::Recipients(vec![identity.to_public()]), || Key::Identities(vec![identity.clone()]));
         let content: Vec<u8> = (0..=250).cycle().take(600_000).collect();
-        let sealed = collect(seal_stream(stream(&content), &lock).unwrap()).await.unwrap();
+        let sealed = collect(seal_stream(stream(&content), &lock).await.unwrap()).await.unwrap();
         assert_eq!(*crate::open(&sealed, &key()).unwrap(), content);
         assert_eq!(collect(open_stream(stream(&sealed), key()).await.unwrap()).await.unwrap(), content);
 
@@ -145,6 +157,6 @@ mod tests {
         let broken =
             || stream(&sealed[..200_000]).chain(futures::stream::iter([Err(io::Error::other("reset"))])).boxed();
         assert_eq!(collect(open_stream(broken(), key()).await.unwrap()).await.unwrap_err().to_string(), "reset");
-        assert!(collect(seal_stream(broken(), &lock).unwrap()).await.is_err());
+        assert!(collect(seal_stream(broken(), &lock).await.unwrap()).await.is_err());
     }
 }

@@ -203,7 +203,7 @@ impl Daemon {
             let content = serde_json::to_vec(&backup).map_err(|error| error.to_string())?;
             (content.len() as u64, futures::stream::iter([Ok(content.into())]).boxed())
         };
-        let sealed = stack_backup::seal_stream(content, &backups.lock).map_err(|error| chain(&error))?;
+        let sealed = stack_backup::seal_stream(content, &backups.lock).await.map_err(|error| chain(&error))?;
         // Allow for the overhead of `age` encryption.
         let size = Some(size.saturating_add(size / 100));
         place.write(&name, &mut StreamReader::new(sealed), size).await.map_err(|error| chain(&error))?;

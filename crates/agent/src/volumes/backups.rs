@@ -181,8 +181,9 @@ impl Saver {
         }
         let mut archive = archive.map_err(std::io::Error::other).boxed();
         if let Some(lock) = lock {
-            archive =
-                stack_backup::seal_stream(archive, lock).map_err(|error| Rejection::of(ErrorCode::Internal, &error))?;
+            archive = stack_backup::seal_stream(archive, lock)
+                .await
+                .map_err(|error| Rejection::of(ErrorCode::Internal, &error))?;
         }
         let mut archive = StreamReader::new(archive);
         if let Place::Directory(_) = place {

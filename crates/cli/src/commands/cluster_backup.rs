@@ -88,7 +88,7 @@ pub async fn backup(
         let content = serde_json::to_vec(&backup).map_err(std::io::Error::other)?;
         (format!("cluster {}", backup.cluster_id), futures::stream::iter([Ok(content.into())]).boxed())
     };
-    let (mut sealed, mut size) = (stack_backup::seal_stream(content, &lock).map_err(|error| failed(&error))?, 0);
+    let (mut sealed, mut size) = (stack_backup::seal_stream(content, &lock).await.map_err(|error| failed(&error))?, 0);
     let broke_off = |error: std::io::Error| {
         Failure::new(ExitCode::Failed, format!("the backup was interrupted: {}", chain(&error)))
             .with_hint("every image must be on a host that is up; `stack image ls` shows their hosts")
@@ -185,7 +185,7 @@ pub async fn restore(session: &Session, opened: Opened, advertise: Option<Socket
     }
     output::hint(
         "rejoin the hosts that do not return by themselves with `stack cluster token` and `stack cluster join`; their \
-         containers keep running, and `stack doctor` lists those that are newer than the backup. Tasks of missing hosts are \
+         containers keep running, and `stack status` lists those that are newer than the backup. Tasks of missing hosts are \
          rescheduled after 10 minutes, or immediately with `stack node rm --force`",
     );
     Ok(member)
