@@ -44,6 +44,8 @@ pub struct ControllerConfig {
     pub tuning: Tuning,
     /// Resolves image names at registries.
     pub resolver: Arc<dyn ImageResolver>,
+    /// The generation of this host's assignment, or 0. The log must reach that revision.
+    pub known_revision: u64,
 }
 
 /// Why a controller failed to start.
@@ -106,6 +108,7 @@ impl Controller {
             address: config.address.or(identity.address),
             clock: config.clock,
             tuning: config.tuning,
+            known_revision: config.known_revision,
         };
         let store = Store::open(store_config, mesh).await?;
         stay_certified(&store, &config.credentials, &config.state_directory);
@@ -305,7 +308,8 @@ pub(crate) async fn add_first(
     let mesh = Mesh::new(&Credentials::new(identity.clone())?)?;
     let directory = stack_store::directory_of(state_directory, raft_id);
     let (address, clock, tuning) = (Some(host.address), Arc::new(stack_store::now), tuning.clone());
-    let store = Store::open(StoreConfig { directory, raft_id, node, address, clock, tuning }, mesh).await?;
+    let store =
+        Store::open(StoreConfig { directory, raft_id, node, address, clock, tuning, known_revision: 0 }, mesh).await?;
     let written = async {
         if let Some(initialize) = &initialize {
             store.initialize(member).await?;

@@ -5,10 +5,12 @@ use std::convert::Infallible;
 use std::io::Write;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use prometheus_client::registry::Registry;
 use stack_agent::doctor::DoctorContext;
+use stack_agent::reconcile::ledger::Ledger;
 use stack_agent::session::CloneAddress;
 use stack_agent::usage::Usage;
 use stack_agent::{Builds, Loaded, Networks};
@@ -21,6 +23,7 @@ use stack_model::node::PROTOCOL;
 use stack_network::encryption::Tunnels;
 use stack_planner::State;
 use stack_routing::handle;
+use stack_store::OpenStoreError;
 
 use crate::backup_images::ClusterImages;
 use crate::daemon::{Daemon, chain};
@@ -142,7 +145,9 @@ impl Daemon {
     /// # Errors
     /// Fails if the stored state is unusable or the disk rejects the first writes.
     pub async fn start_controller(&self, credentials: &Arc<Credentials>) -> Result<Arc<Controller>, StartError> {
+        let agent_directory = self.configuration.state_directory.join("agent");
         let config = ControllerConfig {
+            known_revision: Ledger::stored_generation(&agent_directory, credentials.identity().node),
             state_directory: self.configuration.state_directory.clone(),
             credentials: Arc::clone(credentials),
             address: self.address(&credentials.identity()),
@@ -150,7 +155,10 @@ impl Daemon {
             tuning: self.tuning(),
             resolver: Arc::new(EngineResolver(self.engine.clone())),
         };
-        Ok(Arc::new(Controller::start(config).await?))
+        let started = Controller::start(config).await;
+        let has_lost_entries = matches!(started, Err(StartError::Store(OpenStoreError::LostEntries { .. })));
+        self.has_lost_entries.store(has_lost_entries, Ordering::Relaxed);
+        Ok(Arc::new(started?))
     }
 
     /// Restarts the controller whenever it fails, until the membership or the daemon ends. `failure` is the reason it
@@ -164,7 +172,8 @@ impl Daemon {
         let stop = self.member_tasks.token();
         let mut backoff = Backoff::new(FIRST_PAUSE, MAX_BACKOFF);
         let mut restart_immediately = false;
-        loop {
+        // A retry would hold the lock of the log against a recovery.
+        while !self.has_lost_entries.load(Ordering::Relaxed) {
             let mut paused = None;
             if let Some(controller) = running.take() {
                 let since = Instant::now();
@@ -232,7 +241,7 @@ impl Daemon {
                 }
                 Err(reason) => {
                     if failure.as_ref() != Some(&reason) {
-                        tracing::error!(reason, "could not start this host's controller; retrying");
+                        tracing::error!(reason, "could not start this host's controller");
                     }
                     self.set_controller(None, Some(reason.clone())).await;
                     failure = Some(reason);

@@ -8,6 +8,7 @@ use std::os::fd::AsFd;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use axum::Router;
@@ -119,6 +120,8 @@ pub struct Daemon {
     pub fatal: mpsc::Sender<String>,
     /// Notified when this host's identity changes, which restarts the daemon.
     pub restart_daemon: Notify,
+    /// The controller did not start, because its log lacks committed entries. Only the operator can resolve that.
+    pub has_lost_entries: AtomicBool,
     /// When the daemon started, or when it last left a cluster. `stack cluster leave` waits for this value to change.
     pub started_at: watch::Sender<Timestamp>,
 }
@@ -193,6 +196,7 @@ pub async fn run(configuration: Configuration) -> Result<Ending, Failure> {
         member_tasks: MemberTasks::default(),
         fatal,
         restart_daemon: Notify::new(),
+        has_lost_entries: AtomicBool::new(false),
         started_at: watch::Sender::new(stack_api::clock::now()),
     });
     // A host that left its cluster now would register with the identity that it has loaded.
@@ -486,7 +490,7 @@ impl Daemon {
             },
         };
         if let Some(reason) = &controller_failure {
-            tracing::error!(reason, "could not start this host's controller; retrying");
+            tracing::error!(reason, "could not start this host's controller");
         }
         self.serve_member(&served, controller.as_ref());
         let (router, clone_address) = (self.drain.wrap(served.network.router()), served.clone_address.clone());

@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use axum::Router;
@@ -82,10 +83,14 @@ async fn why_no_controller(daemon: &Daemon) -> Failure {
         Registration::Settled => {}
     }
     if let Some(reason) = daemon.controller_failure().await {
+        let hint = if daemon.has_lost_entries.load(Ordering::Relaxed) {
+            "put back a complete copy of that directory and restart stackd. If there is none, and no other controller, \
+             `stack cluster recover` continues without those changes: see docs/operate/recovery.md"
+        } else {
+            "it restarts automatically once that is fixed; other controllers serve requests in the meantime"
+        };
         return Failure::new(ErrorCode::NotController, format!("this host's controller is not running: {reason}"))
-            .with_hint(
-                "it restarts automatically once that is fixed; other controllers serve requests in the meantime",
-            );
+            .with_hint(hint);
     }
     match daemon.identity().await {
         None => Failure::new(ErrorCode::Conflict, "this host is not in a cluster")

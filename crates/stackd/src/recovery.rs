@@ -1,6 +1,7 @@
 //! Local socket routes for disaster recovery, backups and leaving the cluster.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use axum::Router;
@@ -16,8 +17,9 @@ use stack_controller::service::Failure;
 use stack_engine::RemoveOptions;
 use stack_engine::container::Container;
 use stack_identity::NodeIdentity;
+use stack_model::NodeId;
 use stack_routing::handle;
-use stack_store::Store;
+use stack_store::stopped;
 
 use crate::daemon::{Daemon, chain};
 use crate::description;
@@ -44,8 +46,10 @@ fn internal(error: &(dyn std::error::Error + 'static)) -> Failure {
     Failure::new(ErrorCode::Internal, full_text(error))
 }
 
-async fn controller(daemon: &Daemon) -> Result<Arc<Controller>, Failure> {
-    if let Some(controller) = daemon.controller().await {
+/// The controller to recover from. `None` if it did not start because its log has lost entries: what is left can be recovered too.
+async fn controller(daemon: &Daemon) -> Result<Option<Arc<Controller>>, Failure> {
+    let controller = daemon.controller().await;
+    if controller.is_some() || daemon.has_lost_entries.load(Ordering::Relaxed) {
         return Ok(controller);
     }
     let message = match (daemon.identity().await, daemon.controller_failure().await) {
@@ -57,10 +61,13 @@ async fn controller(daemon: &Daemon) -> Result<Arc<Controller>, Failure> {
         .with_hint("recover on a host that was a controller, or restore a backup: `stack cluster restore`"))
 }
 
+async fn identity(daemon: &Daemon) -> Result<Arc<NodeIdentity>, Failure> {
+    daemon.identity().await.ok_or_else(|| Failure::new(ErrorCode::Conflict, "this host is not in a cluster"))
+}
+
 /// The controllers that a recovery on this host would drop.
-async fn lost(store: &Store) -> Vec<LostController> {
-    let state = store.state();
-    let others = state.controllers.keys().filter(|id| **id != store.node()).filter_map(|id| state.nodes.get(id));
+async fn lost(state: &stack_planner::State, own: NodeId) -> Vec<LostController> {
+    let others = state.controllers.keys().filter(|id| **id != own).filter_map(|id| state.nodes.get(id));
     let asked = others.map(|node| async move {
         let connected = tokio::net::TcpStream::connect(node.address);
         let responses = matches!(tokio::time::timeout(Duration::from_secs(1), connected).await, Ok(Ok(_)));
@@ -71,29 +78,36 @@ async fn lost(store: &Store) -> Vec<LostController> {
 
 async fn view(State(daemon): State<Arc<Daemon>>) -> Result<Json<RecoveryView>, Failure> {
     let controller = controller(&daemon).await?;
-    let store = controller.store();
-    let state = store.state();
+    let identity = identity(&daemon).await?;
+    let state = if let Some(controller) = &controller {
+        controller.store().state()
+    } else {
+        let _one_at_a_time = daemon.membership.lock().await;
+        let read = stopped::read(&daemon.configuration.state_directory, identity.raft_id.unwrap_or_default());
+        Arc::new(read.await.map_err(|error| internal(&error))?)
+    };
     Ok(Json(RecoveryView {
-        has_majority: store.is_in_touch(),
+        has_majority: controller.is_some_and(|controller| controller.store().is_in_touch()),
         last_change: state.time,
         stacks: state.stacks.len(),
-        lost: lost(store).await,
+        lost: lost(&state, identity.node).await,
     }))
 }
 
 async fn recover(State(daemon): State<Arc<Daemon>>) -> Result<Json<MemberView>, Failure> {
     let _one_at_a_time = daemon.membership.lock().await;
     let controller = controller(&daemon).await?;
-    if controller.store().is_in_touch() {
+    if controller.as_ref().is_some_and(|controller| controller.store().is_in_touch()) {
         return Err(Failure::new(ErrorCode::Conflict, "the controllers have a quorum: there is nothing to recover"));
     }
-    let identity =
-        daemon.identity().await.ok_or_else(|| Failure::new(ErrorCode::Conflict, "this host is not in a cluster"))?;
+    let identity = identity(&daemon).await?;
     let address =
         daemon.address(&identity).ok_or_else(|| Failure::new(ErrorCode::Conflict, "set `advertise` in stackd.toml"))?;
     tracing::warn!("recovering with this controller only: the others are removed from the cluster");
     daemon.set_controller(None, Some("the cluster is being recovered".to_owned())).await;
-    controller.shutdown().await;
+    if let Some(controller) = controller {
+        controller.shutdown().await;
+    }
     let recovered = recover_alone(&daemon.configuration.state_directory, &identity, address).await;
     // Restart with the new state, or with the previous one on failure.
     daemon.restart_daemon.notify_one();

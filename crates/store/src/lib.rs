@@ -3,6 +3,7 @@
 pub mod addresses;
 pub mod clock;
 pub mod distance;
+mod lost_entries;
 mod machine;
 pub mod membership;
 mod neighbours;
@@ -73,6 +74,14 @@ pub enum OpenStoreError {
         #[source]
         source: OpenLogError,
     },
+    #[error("cannot read the Raft log")]
+    Read(#[from] std::io::Error),
+    /// Committed entries are missing, and there is no other voter to get them from.
+    #[error(
+        "the Raft log in {} has lost entries: it ends at revision {last}, but this host has seen revision {expected}",
+        directory.display()
+    )]
+    LostEntries { directory: PathBuf, last: u64, expected: u64 },
     #[error("cannot load the last snapshot")]
     Machine(#[from] OpenMachineError),
     #[error("the configured intervals are inconsistent")]
@@ -158,6 +167,8 @@ pub struct StoreConfig {
     /// This host's clock.
     pub clock: Clock,
     pub tuning: Tuning,
+    /// A revision that is known to have been committed, or 0.
+    pub known_revision: u64,
 }
 
 struct Inner {
@@ -205,6 +216,8 @@ fn raft_config(tuning: &Tuning) -> Result<Config, openraft::ConfigError> {
         replication_lag_threshold: tuning.snapshot_after,
         purge_batch_size: (tuning.keep_log / 2).max(1),
         enable_pre_vote: Some(true),
+        // A follower whose disk has lost entries gets them again. Otherwise it keeps its vote and never catches up.
+        allow_log_reversion: Some(true),
         ..Config::default()
     }
     .validate()
@@ -322,19 +335,24 @@ async fn watch_latencies(
 impl Store {
     /// Opens the stored state and starts Raft. The caller must serve the routes of [`Store::raft_router`].
     pub async fn open(config: StoreConfig, mesh: Mesh) -> Result<Self, OpenStoreError> {
-        let StoreConfig { directory, raft_id, node, address, clock, tuning } = config;
+        let StoreConfig { directory, raft_id, node, address, clock, tuning, known_revision } = config;
         let (machine, state) = StateMachine::new();
         let neighbours = Arc::new(Neighbours::new(address, clock, state.clone()));
         let log_directory = directory.join("log");
         let snapshots = directory.join("snapshots");
-        let log = LogStore::open(&log_directory)
+        let mut log = LogStore::open(&log_directory)
             .map_err(|source| OpenStoreError::Log { directory: log_directory, source })?;
         log.forget_leadership(raft_id);
-        let machine = match MachineStore::open(&snapshots, Box::new(machine)) {
+        let opened = async {
+            let mut machine = MachineStore::open(&snapshots, Box::new(machine))?;
+            lost_entries::check(&directory, raft_id, known_revision, &mut log, &mut machine).await?;
+            Ok(machine)
+        };
+        let machine = match opened.await {
             Ok(machine) => machine,
             Err(error) => {
                 log.close().await;
-                return Err(error.into());
+                return Err(error);
             }
         };
         let path = directory.join(DISTANCE_FILE);
@@ -349,6 +367,7 @@ impl Store {
         neighbours.follow(raft.metrics());
         stack_spawn::spawn(keep_log_small(raft.clone(), log.clone(), tuning.log_bytes, tuning.log_look));
         stack_spawn::spawn(pause_ticks_while_alone(raft.clone()));
+        stack_spawn::spawn(lost_entries::record_applied(directory, state.clone()));
         let (needed, factor_needed) = watch::channel(factor);
         stack_spawn::spawn(watch_latencies(raft.clone(), network, raft_id, path, factor, needed));
         let inner =

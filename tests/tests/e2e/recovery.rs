@@ -234,3 +234,53 @@ fn a_controller_that_has_lost_its_identity_keeps_its_log() {
     });
     cluster.down();
 }
+
+/// Replaces the Raft log of node1 by the one that it had before `change`, and waits until that is reported.
+fn lose_entries(cluster: &NamespacedCluster, is_recorded: bool, change: impl FnOnce()) {
+    let files = std::fs::read_dir(cluster.host_directory("node1").join("state")).unwrap().map(Result::unwrap);
+    let raft = files.into_iter().find(|file| file.file_name().to_string_lossy().starts_with("raft-")).unwrap().path();
+    let (segment, applied) = (raft.join("log/00000000000000000001.log"), raft.join("applied"));
+    let earlier = std::fs::read(&segment).unwrap();
+    change();
+    let info: Value = serde_json::from_str(&on_ok(cluster, "node1", &["cluster", "info", "--format", "json"])).unwrap();
+    cluster.wait("the record", || {
+        let recorded = std::fs::read_to_string(&applied).unwrap();
+        if recorded.trim().parse().ok() >= Some(info["revision"].as_u64().unwrap()) { Ok(()) } else { Err(recorded) }
+    });
+    cluster.dev(&["kill", "node1"]);
+    std::fs::write(&segment, earlier).unwrap();
+    if !is_recorded {
+        std::fs::remove_file(&applied).unwrap();
+    }
+    cluster.dev(&["restart", "node1"]);
+    cluster.wait("the refusal", || {
+        let status = on(cluster, "node1", &["status"]);
+        assert!(!status.status.success(), "{}", text(&status));
+        if text(&status).contains("has lost entries") { Ok(()) } else { Err(text(&status)) }
+    });
+}
+
+#[test]
+fn the_only_controller_rejects_a_log_that_has_lost_entries_until_it_is_recovered() {
+    let cluster = crate::cluster(2, 1, &[]);
+    let file = cluster.file("shop.yml", &web(2, "one"));
+    cluster.stack_ok(&["deploy", &file]);
+    // Earlier releases record no revision, but the assignment of the host has one.
+    let mut before = Vec::new();
+    lose_entries(&cluster, false, || {
+        cluster.stack_ok(&["deploy", &cluster.file("shop.yml", &web(2, "two"))]);
+        before = cluster.wait_ready("shop/web", 2);
+    });
+    on_ok(&cluster, "node1", &["cluster", "recover", "--yes"]);
+    let newer = before.iter().find(|task| task["node"] == "node2").unwrap();
+    cluster.wait("the newer task", || {
+        let tasks = cluster.wait_ready("shop/web", 2);
+        if tasks.iter().any(|task| task["pid"] == newer["pid"]) { Ok(()) } else { Err(format!("{tasks:#?}")) }
+    });
+    cluster.stack_ok(&["deploy", &file]);
+
+    // No assignment shows this change.
+    lose_entries(&cluster, true, || drop(cluster.stack_ok(&["secret", "create", "lost", &file])));
+    on_ok(&cluster, "node1", &["cluster", "leave", "--force"]);
+    cluster.down();
+}

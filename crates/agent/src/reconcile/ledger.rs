@@ -107,6 +107,14 @@ impl Ledger {
         Ok(Self { directory, assignment, memory, networks, unsaved: Unsaved::default(), complained: false })
     }
 
+    /// The generation of the assignment that `directory` has for `node`, or 0. Unlike [`open`](Self::open), it changes nothing.
+    #[must_use]
+    pub fn stored_generation(directory: &Path, node: NodeId) -> u64 {
+        let path = directory.join("assignment.json");
+        let stored = std::fs::read(&path).and_then(|bytes| decode::<Assignment>(&path, bytes));
+        stored.ok().filter(|stored| stored.node == node).map_or(0, |stored| stored.generation)
+    }
+
     /// The host's current assignment.
     #[must_use]
     pub const fn assignment(&self) -> &Assignment {

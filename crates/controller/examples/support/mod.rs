@@ -52,6 +52,7 @@ pub async fn start_with(
         clock: Arc::new(stack_store::now),
         tuning,
         resolver: Arc::new(NoRegistry),
+        known_revision: 0,
     };
     let controller = Controller::start(config).await.unwrap();
     let (router, stop) = (controller.router(), stop.clone());

@@ -175,3 +175,20 @@ async fn a_controller_acknowledges_nothing_for_another_raft_id_of_its_host() {
         assert_eq!(response.await.unwrap().status(), expected);
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_follower_gets_the_entries_that_its_disk_has_lost() {
+    let mut hosts = three(Tuning { node_timeout: TIMEOUT, ..tuning() }).await;
+    for is_emptied in [false, true] {
+        replicate(&hosts, &format!("before-{is_emptied}")).await;
+        let follower = (leader(&hosts).await + 1) % 3;
+        let directory = stack_store::directory_of(hosts[follower].path(), hosts[follower].identity.raft_id.unwrap());
+        let segment = directory.join("log/00000000000000000001.log");
+        let earlier = if is_emptied { Vec::new() } else { std::fs::read(&segment).unwrap() };
+        replicate(&hosts, &format!("lost-{is_emptied}")).await;
+        hosts[follower].kill().await;
+        std::fs::write(&segment, earlier).unwrap();
+        hosts[follower].start().await;
+        replicate(&hosts, &format!("after-{is_emptied}")).await;
+    }
+}

@@ -205,6 +205,7 @@ impl Host {
             clock: Arc::new(move || Timestamp(now().0 + clock_error.load(Ordering::Relaxed))),
             tuning: self.tuning.clone(),
             resolver: Arc::new(Registry),
+            known_revision: 0,
         };
         let controller = Controller::start(config).await.unwrap();
         let stop = CancellationToken::new();
