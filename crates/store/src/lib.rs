@@ -175,6 +175,7 @@ struct Inner {
     raft: Raft,
     log: LogStore,
     snapshots: PathBuf,
+    missing: raft::types::Committed,
     state: watch::Receiver<Arc<State>>,
     mesh: Mesh,
     neighbours: Arc<Neighbours>,
@@ -204,7 +205,7 @@ fn milliseconds(span: Duration) -> u64 {
     u64::try_from(span.as_millis()).unwrap_or(u64::MAX)
 }
 
-fn raft_config(tuning: &Tuning) -> Result<Config, openraft::ConfigError> {
+fn raft_config(tuning: &Tuning, enable_elect: bool) -> Result<Config, openraft::ConfigError> {
     Config {
         cluster_name: "stack".to_owned(),
         heartbeat_interval: milliseconds(tuning.heartbeat),
@@ -215,6 +216,7 @@ fn raft_config(tuning: &Tuning) -> Result<Config, openraft::ConfigError> {
         max_in_snapshot_log_to_keep: tuning.keep_log,
         replication_lag_threshold: tuning.snapshot_after,
         purge_batch_size: (tuning.keep_log / 2).max(1),
+        enable_elect,
         enable_pre_vote: Some(true),
         // A follower whose disk has lost entries gets them again. Otherwise it keeps its vote and never catches up.
         allow_log_reversion: Some(true),
@@ -345,11 +347,11 @@ impl Store {
         log.forget_leadership(raft_id);
         let opened = async {
             let mut machine = MachineStore::open(&snapshots, Box::new(machine))?;
-            lost_entries::check(&directory, raft_id, known_revision, &mut log, &mut machine).await?;
-            Ok(machine)
+            let missing = lost_entries::missing(&directory, raft_id, known_revision, &mut log, &mut machine).await?;
+            Ok((machine, missing))
         };
-        let machine = match opened.await {
-            Ok(machine) => machine,
+        let (machine, missing) = match opened.await {
+            Ok(opened) => opened,
             Err(error) => {
                 log.close().await;
                 return Err(error);
@@ -360,18 +362,32 @@ impl Store {
         let factor = measured.unwrap_or(1).max(tuning.raft_multiplier);
         let tuning = tuning.at_distance(factor);
         let network = Network::new(mesh.clone(), raft_id, tuning.snapshot_timeout, Arc::clone(&neighbours) as _);
-        let raft_config = Arc::new(raft_config(&tuning)?);
+        let raft_config = Arc::new(raft_config(&tuning, missing.is_none())?);
         let raft = Raft::new(raft_id, raft_config, network.clone(), log.clone(), machine)
             .await
             .map_err(|error| OpenStoreError::Raft(Box::new(error)))?;
         neighbours.follow(raft.metrics());
         stack_spawn::spawn(keep_log_small(raft.clone(), log.clone(), tuning.log_bytes, tuning.log_look));
         stack_spawn::spawn(pause_ticks_while_alone(raft.clone()));
-        stack_spawn::spawn(lost_entries::record_applied(directory, state.clone()));
+        stack_spawn::spawn(lost_entries::record_applied(directory, raft.clone(), raft_id, state.clone()));
+        let missing = missing.unwrap_or_default();
+        stack_spawn::spawn(lost_entries::enable_elections_at(raft.clone(), missing));
         let (needed, factor_needed) = watch::channel(factor);
         stack_spawn::spawn(watch_latencies(raft.clone(), network, raft_id, path, factor, needed));
-        let inner =
-            Inner { raft, log, snapshots, state, mesh, neighbours, factor, factor_needed, raft_id, node, tuning };
+        let inner = Inner {
+            raft,
+            log,
+            snapshots,
+            missing,
+            state,
+            mesh,
+            neighbours,
+            factor,
+            factor_needed,
+            raft_id,
+            node,
+            tuning,
+        };
         Ok(Self { inner: Arc::new(inner), allows_stale_reads: false })
     }
 
@@ -428,8 +444,13 @@ impl Store {
     /// The routes for Raft requests from other controllers.
     pub fn raft_router(&self) -> axum::Router {
         let neighbours = Arc::clone(&self.inner.neighbours);
-        raft::server::router(self.inner.raft.clone(), self.inner.raft_id, self.inner.snapshots.clone())
-            .layer(axum::middleware::from_fn_with_state(neighbours, neighbours::greet))
+        raft::server::router(
+            self.inner.raft.clone(),
+            self.inner.raft_id,
+            self.inner.snapshots.clone(),
+            self.inner.missing,
+        )
+        .layer(axum::middleware::from_fn_with_state(neighbours, neighbours::greet))
     }
 
     /// Whether this controller's state is too old to tell if the sender of a Raft message is a member.

@@ -1,7 +1,7 @@
 //! Detects a log that has lost committed entries, as by a truncated file or an incomplete copy.
 //!
-//! The log cannot show that by itself: it looks like one with a torn tail. A controller with peers gets the entries again from the leader. The
-//! only voter would instead elect itself and serve the older state as the current one.
+//! The log cannot show that by itself: it looks like one with a torn tail. Raft's elections assume that no voter forgets an entry, so its
+//! controller could elect one that lacks the entries too, or itself, and serve the older state as the current one.
 
 use std::fs::OpenOptions;
 use std::io;
@@ -11,56 +11,102 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::StorageHelper;
+use openraft::async_runtime::WatchReceiver as _;
 use openraft::storage::{RaftLogStorage as _, RaftStateMachine as _};
 use stack_planner::State;
 use tokio::sync::watch;
 
 use crate::OpenStoreError;
+use crate::raft::Raft;
 use crate::raft::log::LogStore;
 use crate::raft::machine::MachineStore;
-use crate::raft::types::RaftId;
+use crate::raft::types::{Committed, RaftId};
 
-/// The highest applied revision, in decimal. It is only a lower bound, so it needs no `fsync`.
+/// One [`Record`]. It is only a lower bound, so it needs no `fsync`.
 const APPLIED_FILE: &str = "applied";
 const RECORD_INTERVAL: Duration = Duration::from_millis(100);
 
-fn recorded(directory: &Path) -> u64 {
-    std::fs::read_to_string(directory.join(APPLIED_FILE)).ok().and_then(|text| text.trim().parse().ok()).unwrap_or(0)
+/// The last entry that this controller has applied.
+#[derive(Default)]
+struct Record {
+    entry: Committed,
+    /// An emptied log has no membership that would show it.
+    is_only_voter: bool,
 }
 
-/// Fails if `own` is the only voter, and its log ends before `known_revision` or before the recorded one.
-pub(crate) async fn check(
+impl Record {
+    fn read(directory: &Path) -> Self {
+        let text = std::fs::read_to_string(directory.join(APPLIED_FILE)).unwrap_or_default();
+        match text.split_whitespace().map(str::parse).collect::<Result<Vec<u64>, _>>().as_deref() {
+            Ok(&[index, term, only]) => Self { entry: Committed { term, index }, is_only_voter: only == 1 },
+            Ok(_) | Err(_) => Self::default(),
+        }
+    }
+
+    /// Has a fixed length, so that it can be overwritten in place: ext4 flushes a file that is truncated or replaced.
+    fn line(&self) -> String {
+        format!("{:020} {:020} {}\n", self.entry.index, self.entry.term, u8::from(self.is_only_voter))
+    }
+}
+
+/// The committed position that the log does not reach, by `known_revision` or by the record. Fails if there is no other voter to get it from.
+pub(crate) async fn missing(
     directory: &Path,
     own: RaftId,
     known_revision: u64,
     log: &mut LogStore,
     machine: &mut MachineStore,
-) -> Result<(), OpenStoreError> {
-    let expected = known_revision.max(recorded(directory));
+) -> Result<Option<Committed>, OpenStoreError> {
+    let record = Record::read(directory);
+    let committed = Committed { index: known_revision.max(record.entry.index), ..record.entry };
     let last = log.get_log_state().await?.last_log_id.max(machine.applied_state().await?.0);
-    let last = last.map_or(0, |last| last.index);
-    if last >= expected {
-        return Ok(());
+    if committed.is_reached_by(last) {
+        return Ok(None);
     }
+    let (last, expected) = (last.map_or(0, |last| last.index), committed.index);
     let membership = StorageHelper::new(log, machine).get_membership().await.map_err(io::Error::other)?;
-    if membership.effective().voter_ids().eq([own]) {
+    let voters: Vec<RaftId> = membership.effective().voter_ids().collect();
+    if voters == [own] || (voters.is_empty() && record.is_only_voter) {
         return Err(OpenStoreError::LostEntries { directory: directory.to_owned(), last, expected });
     }
-    Ok(())
+    // A log may lag behind the assignment without any loss.
+    if last < record.entry.index {
+        tracing::warn!(last, expected, "the Raft log has lost entries: waiting for a controller that has them");
+    }
+    Ok(Some(committed))
+}
+
+/// Lets this controller stand for election once its log reaches `committed`.
+pub(crate) async fn enable_elections_at(raft: Raft, committed: Committed) {
+    let mut metrics = raft.data_metrics();
+    while !committed.is_reached_by(metrics.borrow_watched().last_log) {
+        if metrics.changed().await.is_err() {
+            return;
+        }
+    }
+    raft.runtime_config().elect(true);
 }
 
 /// Records the applied revision until the store stops.
-pub(crate) async fn record_applied(directory: PathBuf, mut state: watch::Receiver<Arc<State>>) {
+pub(crate) async fn record_applied(
+    directory: PathBuf,
+    raft: Raft,
+    own: RaftId,
+    mut state: watch::Receiver<Arc<State>>,
+) {
     let result: io::Result<()> = async {
-        let mut highest = recorded(&directory);
+        let mut highest = Record::read(&directory).entry.index;
         let path = directory.join(APPLIED_FILE);
         let file = Arc::new(OpenOptions::new().create(true).truncate(false).write(true).mode(0o600).open(path)?);
-        while let Ok(revision) = state.wait_for(|state| state.revision > highest).await.map(|state| state.revision) {
-            highest = revision;
-            let file = Arc::clone(&file);
-            // In place, because ext4 flushes a file that is truncated or replaced.
-            let write = move || file.write_all_at(format!("{revision:020}\n").as_bytes(), 0);
-            stack_spawn::spawn_blocking(write).await.map_err(io::Error::other)??;
+        while let Ok(index) = state.wait_for(|state| state.revision > highest).await.map(|state| state.revision) {
+            highest = index;
+            let Ok(metrics) = raft.wait(None).applied_index_at_least(Some(index), "the record").await else { break };
+            let term = metrics.last_applied.map_or(0, |last| last.leader_id.term);
+            let is_only_voter = metrics.membership_config.voter_ids().eq([own]);
+            let (file, line) = (Arc::clone(&file), Record { entry: Committed { term, index }, is_only_voter }.line());
+            stack_spawn::spawn_blocking(move || file.write_all_at(line.as_bytes(), 0))
+                .await
+                .map_err(io::Error::other)??;
             tokio::time::sleep(RECORD_INTERVAL).await;
         }
         Ok(())

@@ -245,7 +245,11 @@ fn lose_entries(cluster: &NamespacedCluster, is_recorded: bool, change: impl FnO
     let info: Value = serde_json::from_str(&on_ok(cluster, "node1", &["cluster", "info", "--format", "json"])).unwrap();
     cluster.wait("the record", || {
         let recorded = std::fs::read_to_string(&applied).unwrap();
-        if recorded.trim().parse().ok() >= Some(info["revision"].as_u64().unwrap()) { Ok(()) } else { Err(recorded) }
+        if recorded.split(' ').next().unwrap().parse().ok() >= Some(info["revision"].as_u64().unwrap()) {
+            Ok(())
+        } else {
+            Err(recorded)
+        }
     });
     cluster.dev(&["kill", "node1"]);
     std::fs::write(&segment, earlier).unwrap();

@@ -176,14 +176,72 @@ async fn a_controller_acknowledges_nothing_for_another_raft_id_of_its_host() {
     }
 }
 
+const SEGMENT: &str = "log/00000000000000000001.log";
+
+fn raft_file(host: &Host, name: &str) -> std::path::PathBuf {
+    stack_store::directory_of(host.path(), host.identity.raft_id.unwrap()).join(name)
+}
+
+async fn has_recorded(host: &Host) {
+    let revision = host.controller().store().state().revision;
+    let recorded = || std::fs::read_to_string(raft_file(host, "applied")).ok()?.split(' ').next()?.parse().ok();
+    until("the record", async || (recorded() >= Some(revision)).then_some(())).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_controller_that_has_lost_entries_elects_none_that_lacks_them() {
+    for was_leader in [true, false] {
+        let mut hosts = three(Tuning { node_timeout: TIMEOUT, ..tuning() }).await;
+        replicate(&hosts, "before").await;
+        let leads = leader(&hosts).await;
+        hosts.swap(leads, usize::from(!was_leader));
+        let mut lagging = hosts.pop().unwrap();
+        lagging.kill().await;
+        let segment = raft_file(&hosts[0], SEGMENT);
+        let earlier = std::fs::read(&segment).unwrap();
+        replicate(&hosts, "acknowledged").await;
+        has_recorded(&hosts[0]).await;
+        let (node, mut complete) = (hosts[0].identity.node, hosts.pop().unwrap());
+        complete.kill().await;
+        hosts[0].kill().await;
+        std::fs::write(&segment, earlier).unwrap();
+
+        hosts[0].start().await;
+        lagging.start().await;
+        tokio::time::sleep(tuning().election_max * 5).await;
+        assert!(!hosts[0].leads() && !lagging.leads());
+
+        // The damaged controller votes for the complete one, and can lead again once it has the entries.
+        lagging.kill().await;
+        complete.start().await;
+        hosts.push(complete);
+        replicate(&hosts, "after").await;
+        hosts.pop().unwrap().kill().await;
+        lagging.start().await;
+        hosts.push(lagging);
+        replicate(&hosts, "later").await;
+        assert!(hosts[1].controller().store().state().nodes.get(&node).unwrap().labels.contains_key("acknowledged"));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_only_controller_rejects_an_emptied_log() {
+    let mut host = Host::first(tuning()).await;
+    replicate(std::slice::from_ref(&host), "before").await;
+    has_recorded(&host).await;
+    host.kill().await;
+    std::fs::write(raft_file(&host, SEGMENT), "").unwrap();
+    let Err(error) = stack_controller::Controller::start(host.config()).await else { panic!("it has started") };
+    assert!(stack_api::error::full_text(&error).contains("has lost entries"), "{error:?}");
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_follower_gets_the_entries_that_its_disk_has_lost() {
     let mut hosts = three(Tuning { node_timeout: TIMEOUT, ..tuning() }).await;
     for is_emptied in [false, true] {
         replicate(&hosts, &format!("before-{is_emptied}")).await;
         let follower = (leader(&hosts).await + 1) % 3;
-        let directory = stack_store::directory_of(hosts[follower].path(), hosts[follower].identity.raft_id.unwrap());
-        let segment = directory.join("log/00000000000000000001.log");
+        let segment = raft_file(&hosts[follower], SEGMENT);
         let earlier = if is_emptied { Vec::new() } else { std::fs::read(&segment).unwrap() };
         replicate(&hosts, &format!("lost-{is_emptied}")).await;
         hosts[follower].kill().await;

@@ -19,7 +19,7 @@ use stack_api::{ErrorBody, ErrorCode};
 use stack_routing::post;
 
 use super::messages::{AppendResponse, VoteMessage};
-use super::types::{RaftId, Snapshot, Types, Vote};
+use super::types::{Committed, RaftId, Snapshot, Types, Vote};
 use super::{Raft, network, snapshot, wire};
 
 /// The size limit of an append request. Senders split requests at less than half of this, unless a single entry is
@@ -30,10 +30,12 @@ const MAX_APPEND: usize = 96 * 1024 * 1024;
 struct Served {
     raft: Raft,
     snapshots: Arc<PathBuf>,
+    /// What the log lacked at the start. Raft cannot reject the candidates and former leaders that lack it too.
+    missing: Committed,
 }
 
 /// The Raft routes for this controller. Received snapshots are written to `snapshots`.
-pub fn router(raft: Raft, id: RaftId, snapshots: PathBuf) -> Router {
+pub fn router(raft: Raft, id: RaftId, snapshots: PathBuf, missing: Committed) -> Router {
     Router::new()
         .route(network::APPEND, post(append))
         .route(network::VOTE, post(vote))
@@ -43,7 +45,7 @@ pub fn router(raft: Raft, id: RaftId, snapshots: PathBuf) -> Router {
         .route_layer(middleware::from_fn_with_state(id, require_target))
         .route(network::GREET, post(async || {}))
         .layer(DefaultBodyLimit::max(MAX_APPEND))
-        .with_state(Served { raft, snapshots: Arc::new(snapshots) })
+        .with_state(Served { raft, snapshots: Arc::new(snapshots), missing })
 }
 
 /// A host that joins again has a new Raft id. Until its daemon restarts, the former controller would acknowledge entries for that
@@ -62,6 +64,10 @@ fn reject(code: ErrorCode, reason: impl std::fmt::Display) -> Response {
     (status, axum::Json(ErrorBody::new(code, reason.to_string()))).into_response()
 }
 
+fn reject_outdated() -> Response {
+    reject(ErrorCode::Unavailable, "the sender's log lacks committed entries")
+}
+
 fn respond<A: Serialize, E: std::fmt::Display>(result: Result<A, E>) -> Response {
     match result {
         Ok(response) => axum::Json(response).into_response(),
@@ -77,6 +83,7 @@ fn read<Q: DeserializeOwned>(body: &[u8]) -> Result<Q, Response> {
 
 async fn append(State(served): State<Served>, body: Bytes) -> Response {
     match wire::decode(body) {
+        Ok(request) if request.vote.leader_id.term < served.missing.term => reject_outdated(),
         Ok(request) => {
             let last = request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id);
             respond(served.raft.append_entries(request).await.map(|result| AppendResponse::new(result, last)))
@@ -87,14 +94,16 @@ async fn append(State(served): State<Served>, body: Bytes) -> Response {
 
 async fn vote(State(served): State<Served>, body: Bytes) -> Response {
     let own = served.raft.metrics().borrow_watched().vote;
-    match read::<VoteMessage>(&body) {
-        Ok(message) => respond(served.raft.vote(message.into_request(own)).await),
+    match read::<VoteMessage>(&body).map(|message| message.into_request(own)) {
+        Ok(request) if !served.missing.is_reached_by(request.last_log_id) => reject_outdated(),
+        Ok(request) => respond(served.raft.vote(request).await),
         Err(rejection) => rejection,
     }
 }
 
 async fn pre_vote(State(served): State<Served>, body: Bytes) -> Response {
     match read::<VoteRequest<Types>>(&body) {
+        Ok(request) if !served.missing.is_reached_by(request.last_log_id) => reject_outdated(),
         Ok(request) => respond(served.raft.pre_vote(request).await),
         Err(rejection) => rejection,
     }

@@ -89,3 +89,18 @@ pub type StoredMembership = openraft::type_config::alias::StoredMembershipOf<Typ
 pub type SnapshotMeta = openraft::type_config::alias::SnapshotMetaOf<Types>;
 /// A snapshot, with its file.
 pub type Snapshot = openraft::type_config::alias::SnapshotOf<Types, super::snapshot::SnapshotFile>;
+
+/// A term and an index that committed entries are known to have. The log of every rightful leader reaches both.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Committed {
+    pub term: u64,
+    pub index: u64,
+}
+
+impl Committed {
+    #[must_use]
+    pub fn is_reached_by(self, last: Option<LogId>) -> bool {
+        let (term, index) = last.map_or((0, 0), |last| (last.leader_id.term, last.index));
+        term >= self.term && index >= self.index
+    }
+}

@@ -193,20 +193,25 @@ impl Host {
         host
     }
 
-    /// Starts the controller from its on-disk state only.
-    pub async fn start(&mut self) {
+    pub fn config(&self) -> ControllerConfig {
         let identity = NodeIdentity::load(self.directory.path()).unwrap().unwrap();
         let credentials = Arc::new(Credentials::new(identity).unwrap());
         let clock_error = Arc::clone(&self.clock_error);
-        let config = ControllerConfig {
+        ControllerConfig {
             state_directory: self.directory.path().to_owned(),
-            credentials: Arc::clone(&credentials),
+            credentials,
             address: Some(self.address),
             clock: Arc::new(move || Timestamp(now().0 + clock_error.load(Ordering::Relaxed))),
             tuning: self.tuning.clone(),
             resolver: Arc::new(Registry),
             known_revision: 0,
-        };
+        }
+    }
+
+    /// Starts the controller from its on-disk state only.
+    pub async fn start(&mut self) {
+        let config = self.config();
+        let credentials = Arc::clone(&config.credentials);
         let controller = Controller::start(config).await.unwrap();
         let stop = CancellationToken::new();
         // Closing connections may still hold the port.
