@@ -28,13 +28,15 @@ async fn have_voters(hosts: &[Host], count: usize) {
     until("the voters", async || hosts.iter().all(is_settled).then_some(())).await;
 }
 
+fn has_label(host: &Host, node: stack_model::NodeId, key: &str) -> bool {
+    host.controller().store().state().nodes.get(&node).is_some_and(|node| node.labels.contains_key(key))
+}
+
 /// Returns once the first host has acknowledged a write, and all hosts have it.
 async fn replicate(hosts: &[Host], key: &str) {
     let node = hosts[0].identity.node;
     until("a write", async || label(&hosts[0].local(), node, key).await.ok()).await;
-    let has_it = |host: &Host| {
-        host.controller().store().state().nodes.get(&node).is_some_and(|node| node.labels.contains_key(key))
-    };
+    let has_it = |host: &Host| has_label(host, node, key);
     until("all controllers have the write", async || hosts.iter().all(has_it).then_some(())).await;
 }
 
@@ -190,7 +192,7 @@ async fn has_recorded(host: &Host) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_controller_that_has_lost_entries_elects_none_that_lacks_them() {
-    for was_leader in [true, false] {
+    for (was_leader, is_removed) in [(true, false), (false, false), (false, true)] {
         let mut hosts = three(Tuning { node_timeout: TIMEOUT, ..tuning() }).await;
         replicate(&hosts, "before").await;
         let leads = leader(&hosts).await;
@@ -205,12 +207,22 @@ async fn a_controller_that_has_lost_entries_elects_none_that_lacks_them() {
         complete.kill().await;
         hosts[0].kill().await;
         std::fs::write(&segment, earlier).unwrap();
+        if is_removed {
+            std::fs::remove_dir_all(raft_file(&hosts[0], "")).unwrap();
+        }
 
         hosts[0].start().await;
         lagging.start().await;
         tokio::time::sleep(tuning().election_max * 5).await;
         assert!(!hosts[0].leads() && !lagging.leads());
 
+        if is_removed {
+            complete.start().await;
+            hosts.extend([lagging, complete]);
+            replicate(&hosts, "after").await;
+            assert!(hosts.iter().all(|host| has_label(host, node, "acknowledged")));
+            continue;
+        }
         // The damaged controller votes for the complete one, and can lead again once it has the entries.
         lagging.kill().await;
         complete.start().await;
@@ -220,7 +232,7 @@ async fn a_controller_that_has_lost_entries_elects_none_that_lacks_them() {
         lagging.start().await;
         hosts.push(lagging);
         replicate(&hosts, "later").await;
-        assert!(hosts[1].controller().store().state().nodes.get(&node).unwrap().labels.contains_key("acknowledged"));
+        assert!(hosts.iter().all(|host| has_label(host, node, "acknowledged")));
     }
 }
 

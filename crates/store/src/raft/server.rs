@@ -34,6 +34,13 @@ struct Served {
     missing: Committed,
 }
 
+impl Served {
+    /// A member becomes a voter only after it has the log, so one without any has lost all of it, and knows nothing to compare with.
+    fn may_vote_for(&self, request: &VoteRequest<Types>) -> bool {
+        self.raft.data_metrics().borrow_watched().last_log.is_some() && self.missing.is_reached_by(request.last_log_id)
+    }
+}
+
 /// The Raft routes for this controller. Received snapshots are written to `snapshots`.
 pub fn router(raft: Raft, id: RaftId, snapshots: PathBuf, missing: Committed) -> Router {
     Router::new()
@@ -65,7 +72,7 @@ fn reject(code: ErrorCode, reason: impl std::fmt::Display) -> Response {
 }
 
 fn reject_outdated() -> Response {
-    reject(ErrorCode::Unavailable, "the sender's log lacks committed entries")
+    reject(ErrorCode::Unavailable, "the sender's log may lack committed entries")
 }
 
 fn respond<A: Serialize, E: std::fmt::Display>(result: Result<A, E>) -> Response {
@@ -95,7 +102,7 @@ async fn append(State(served): State<Served>, body: Bytes) -> Response {
 async fn vote(State(served): State<Served>, body: Bytes) -> Response {
     let own = served.raft.metrics().borrow_watched().vote;
     match read::<VoteMessage>(&body).map(|message| message.into_request(own)) {
-        Ok(request) if !served.missing.is_reached_by(request.last_log_id) => reject_outdated(),
+        Ok(request) if !served.may_vote_for(&request) => reject_outdated(),
         Ok(request) => respond(served.raft.vote(request).await),
         Err(rejection) => rejection,
     }
@@ -103,7 +110,7 @@ async fn vote(State(served): State<Served>, body: Bytes) -> Response {
 
 async fn pre_vote(State(served): State<Served>, body: Bytes) -> Response {
     match read::<VoteRequest<Types>>(&body) {
-        Ok(request) if !served.missing.is_reached_by(request.last_log_id) => reject_outdated(),
+        Ok(request) if !served.may_vote_for(&request) => reject_outdated(),
         Ok(request) => respond(served.raft.pre_vote(request).await),
         Err(rejection) => rejection,
     }
