@@ -53,21 +53,30 @@ pub(super) fn all(
         outdated.iter().map(|task| task.spec_version).chain(stable.map(|stable| stable.version)).collect();
     if has_changed {
         // It may still serve routes that it has given to another service.
-        let given = before.of_stack(&key.stack).flat_map(|(_, other)| other.predecessors());
-        let given: Vec<_> = given.filter(|predecessor| predecessor.service == *key).collect();
-        all.extend(given.iter().flat_map(|predecessor| predecessor.earlier.clone()));
+        let handovers = before.of_stack(&key.stack).flat_map(|(_, other)| &other.handovers);
+        let given = handovers.filter_map(|one| Some((one.predecessor.as_ref()?, one.since)));
+        let given: Vec<_> = given.filter(|(predecessor, _)| predecessor.service == *key).collect();
+        all.extend(given.iter().flat_map(|(predecessor, _)| predecessor.earlier.clone()));
         let own = old.into_iter().flat_map(|old| old.routes.iter().map(|route| old.for_tasks(route)));
-        let routes = own.chain(given.iter().map(|predecessor| predecessor.route.clone()));
         let others = before.of_stack(&key.stack).filter(|(other, _)| *other != key && old.is_some());
         let redirects = others.flat_map(|(_, other)| &other.routes).filter(|route| route.port.is_none());
-        let (routes, roots) = (redirects.cloned().chain(routes).collect(), old.map(roots).unwrap_or_default());
-        all.push(EarlierRoutes {
-            routes,
-            roots,
-            versions: versions.clone(),
-            tasks: BTreeSet::new(),
-            are_in_force: false,
-        });
+        let (common, roots) = (Vec::from_iter(redirects.cloned().chain(own)), old.map(roots).unwrap_or_default());
+        let mut added: Vec<EarlierRoutes> = Vec::new();
+        for &version in &versions {
+            let had = given.iter().filter(|(predecessor, since)| predecessor.had_route(version, *since));
+            let routes = common.iter().chain(had.map(|(predecessor, _)| &predecessor.route)).cloned().collect();
+            match added.iter_mut().find(|earlier| earlier.routes == routes) {
+                Some(earlier) => _ = earlier.versions.insert(version),
+                None => added.push(EarlierRoutes {
+                    routes,
+                    roots: roots.clone(),
+                    versions: BTreeSet::from([version]),
+                    tasks: BTreeSet::new(),
+                    are_in_force: false,
+                }),
+            }
+        }
+        all.extend(added);
     }
     let serving = stable.filter(|_| !is_updated(state, key, service));
     for earlier in &mut all {

@@ -85,7 +85,7 @@ impl Predecessor {
         })
     }
 
-    fn had_route(&self, version: u64, since: u64) -> bool {
+    pub(super) fn had_route(&self, version: u64, since: u64) -> bool {
         (self.from.unwrap_or(0)..self.until.unwrap_or(since)).contains(&version) || self.restarts.contains(&version)
     }
 
@@ -220,15 +220,26 @@ fn is_premature(before: &Ingress, state: &State, giver: &ServiceKey, route: &Ing
     let target = final_route(routes.into_iter(), host, &route.path).filter(|target| target.host != ANY_HOST);
     let owner = target.and_then(|target| services().find(|(_, service)| service.spec.ingress.contains(target)));
     target.zip(owner).is_some_and(|(target, (key, service))| {
-        let of_target = || handover(before, state, (key, service), (0, target));
-        if key == giver {
-            let excludes_old_tasks = |one: Handover| one.predecessor.is_none() && !one.excluded.is_empty();
-            return !is_updated(state, key, service) && of_target().is_some_and(excludes_old_tasks);
-        }
-        stable::is_unproven(state, key) == Some(true)
-            && !has_ready_task(state, key, service)
-            && of_target().and_then(|one| one.predecessor).is_none_or(|old| old.service != *giver)
+        let predecessor = || handover(before, state, (key, service), (0, target))?.predecessor;
+        excludes_old_tasks(before, state, giver, target, &route.path)
+            || (key != giver
+                && stable::is_unproven(state, key) == Some(true)
+                && !has_ready_task(state, key, service)
+                && predecessor().is_none_or(|old| old.service != *giver))
     })
+}
+
+/// Whether a service has `target`, or a path of that site below `path`, for which it has no task yet.
+fn excludes_old_tasks(before: &Ingress, state: &State, key: &ServiceKey, target: &IngressRoute, path: &str) -> bool {
+    let is_updating = |service: &&Service| !service.removing && !is_updated(state, key, service);
+    let Some(service) = state.services.get(key).filter(is_updating) else { return false };
+    let retained = retained::sites(before, state, key).into_iter().flat_map(|site| site.retained);
+    let retained: Vec<_> = retained.filter(|one| one.owner == key).map(|one| one.route).collect();
+    let is_below = |one: &IngressRoute| one.host == target.host && std::path::Path::new(&one.path).starts_with(path);
+    let reached = service.spec.ingress.iter().chain(&retained).filter(|one| *one == target || is_below(one));
+    let mut handovers =
+        reached.filter(|one| one.port.is_some()).filter_map(|one| handover(before, state, (key, service), (0, one)));
+    handovers.any(|one| one.predecessor.is_none() && !one.excluded.is_empty())
 }
 
 type OwnedRoute<'a> = (&'a ServiceKey, &'a RoutedService, &'a IngressRoute);
@@ -356,8 +367,12 @@ fn origin(
             || stable.is_some_and(|stable| stable.version < last.since)
     };
     let has_stayed = owner == key && kind(former) == kind(route);
+    // The tasks of a version in which the address was a redirect have not had it.
+    let was_redirect = former.port.is_none() && route.port.is_some();
     let (since, predecessor) = match routed.handover(former) {
-        Some(Handover { since, predecessor, .. }) if has_stayed => (*since, predecessor.clone()),
+        Some(Handover { since, predecessor, .. }) if has_stayed && !(was_redirect && predecessor.is_some()) => {
+            (*since, predecessor.clone())
+        }
         Some(Handover { since, predecessor: Some(first), .. }) => {
             (state.revision, Some(Predecessor { until: first.until.or(Some(*since)), ..first.clone() }))
         }

@@ -251,3 +251,27 @@ fn an_abort_keeps_a_new_task_until_the_service_that_it_replaced_is_back() {
     let new = [(("x.test", "/"), ("c", Target::Stripped)), (("y.test", "/"), ("a", Target::Redirect))];
     assert_eq!(check(&old.into(), &new.into(), [2, 0, 2]), Ok(()));
 }
+
+#[test]
+fn a_redirect_waits_for_the_longer_paths_of_its_target() {
+    let old = [
+        (("*.test", "/"), ("b", Target::Port(80))),
+        (("x.test", "/api"), ("c", Target::Redirect)),
+        (("y.test", "/"), ("a", Target::Redirect)),
+    ];
+    let mut new =
+        Routes::from([(("*.test", "/"), ("a", Target::Redirect)), (("x.test", "/"), ("b", Target::Port(80)))]);
+    assert_eq!(check(&old.into(), &new, [0, 2, 0]), Ok(()));
+    new.insert(("x.test", "/api"), ("b", Target::Port(81)));
+    assert_eq!(check(&old.into(), &new, [0, 2, 0]), Ok(()));
+}
+
+#[test]
+fn an_abort_gives_new_tasks_no_route_that_only_the_old_ones_had() {
+    let old = [(("*.test", "/"), ("a", Target::Port(80))), (("*.test", "/api"), ("c", Target::Port(80)))];
+    let new = [(("*.test", "/"), ("c", Target::Port(81))), (("x.test", "/"), ("a", Target::Port(80)))];
+    assert_eq!(check(&old.into(), &new.into(), [2, 0, 2]), Ok(()));
+    let old = [(("x.test", "/"), ("a", Target::Port(80))), (("x.test", "/api"), ("c", Target::Port(80)))];
+    let new = [(("x.test", "/"), ("c", Target::Redirect)), (("y.test", "/"), ("a", Target::Port(80)))];
+    assert_eq!(check(&old.into(), &new.into(), [2, 0, 2]), Ok(()));
+}
