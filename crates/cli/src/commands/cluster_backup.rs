@@ -218,12 +218,17 @@ pub async fn recover(session: &Session, yes: bool) -> Result<(), Failure> {
     let rows = view.lost.iter().map(|lost| {
         vec![lost.name.clone(), lost.address.to_string(), if lost.answers { "answers" } else { "silent" }.to_owned()]
     });
-    output::progress(&output::table(&["LOST CONTROLLER", "ADDRESS", "NOW"], rows));
-    if !yes {
-        let question = "Continue without these controllers? They cannot rejoin with their current state.";
-        if !prompt::is_confirmed(question, "`stack cluster recover --yes` skips the confirmation")? {
-            return Err(Failure::new(ExitCode::Failed, "nothing was changed"));
-        }
+    let question = if view.lost.is_empty() {
+        "Continue with this copy?"
+    } else {
+        output::progress(&output::table(&["LOST CONTROLLER", "ADDRESS", "NOW"], rows));
+        "Continue without these controllers? They cannot rejoin with their current state."
+    };
+    output::warning(
+        "changes that this copy lacks are lost, also revocations: repeat them, and deploy the current files",
+    );
+    if !yes && !prompt::is_confirmed(question, "`stack cluster recover --yes` skips the confirmation")? {
+        return Err(Failure::new(ExitCode::Failed, "nothing was changed"));
     }
     let before = started(&client).await?;
     let _: MemberView = client.invoke(routes::RECOVER, &[], STATE_TIMEOUT).await?;
