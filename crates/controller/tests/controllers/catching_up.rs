@@ -3,6 +3,7 @@
 // Helpers may panic too, which fails the test.
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
+use serde_json::json;
 use stack_api::bodies::RemoveNodeQuery;
 use stack_api::views::Written;
 use stack_api::{ErrorCode, routes};
@@ -64,7 +65,7 @@ async fn a_new_controller_follows_a_leader_that_joined_late() {
     let mut hosts = vec![Host::first(tuning()).await];
     // More entries than one append request carries, so that the first request does not introduce the leader.
     for number in 0..350 {
-        let (name, secret) = (format!("key{number}"), serde_json::json!({"content": "c2VjcmV0", "labels": {}}));
+        let (name, secret) = (format!("key{number}"), json!({"content": "c2VjcmV0", "labels": {}}));
         post::<_, Written>(&hosts[0].local(), routes::CREATE_SECRET, &[&name], &secret).await.unwrap();
     }
     for name in ["two", "three"] {
@@ -190,6 +191,36 @@ async fn has_recorded(host: &Host) {
     until("the record", async || (recorded() >= Some(revision)).then_some(())).await;
 }
 
+async fn assert_outdated(host: &Host, path: &str, body: Vec<u8>) {
+    let request = axum::http::Request::post(path).body(axum::body::Body::from(body)).unwrap();
+    let response = tower::ServiceExt::oneshot(host.controller().store().raft_router(), request).await.unwrap();
+    let body = axum::body::to_bytes(response.into_body(), usize::MAX).await.unwrap();
+    let text = String::from_utf8_lossy(&body);
+    assert!(text.contains("may lack committed entries"), "{path}: {text}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_controller_that_has_lost_entries_rejects_the_appends_of_a_former_leader() {
+    let mut hosts = three(Tuning { node_timeout: TIMEOUT, ..tuning() }).await;
+    replicate(&hosts, "before").await;
+    let mut former = hosts.remove(leader(&hosts).await);
+    let vote = former.controller().store().raft_metrics().vote;
+    let segment = raft_file(&hosts[0], SEGMENT);
+    let earlier = std::fs::read(&segment).unwrap();
+    former.kill().await;
+    replicate(&hosts, "acknowledged").await;
+    has_recorded(&hosts[0]).await;
+    for host in &mut hosts {
+        host.kill().await;
+    }
+    std::fs::write(&segment, earlier).unwrap();
+
+    hosts[0].start().await;
+    let header = json!({"vote": vote, "prev_log_id": null, "leader_commit": null}).to_string();
+    let length = u32::try_from(header.len()).unwrap().to_le_bytes();
+    assert_outdated(&hosts[0], "/raft/append", [&length, header.as_bytes()].concat()).await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_controller_that_has_lost_entries_elects_none_that_lacks_them() {
     for (was_leader, is_removed) in [(true, false), (false, false), (false, true)] {
@@ -213,7 +244,14 @@ async fn a_controller_that_has_lost_entries_elects_none_that_lacks_them() {
 
         hosts[0].start().await;
         lagging.start().await;
-        tokio::time::sleep(tuning().election_max * 5).await;
+        // Whether an election has failed yet cannot be observed, so the test sends its requests.
+        let store = lagging.controller().store();
+        let last = until("its log", async || store.raft_metrics().last_applied).await;
+        let vote =
+            json!({"leader_id": {"term": last.leader_id.term + 9, "node_id": store.raft_id()}, "committed": false});
+        for path in ["/raft/prevote", "/raft/vote"] {
+            assert_outdated(&hosts[0], path, json!({"vote": vote, "last_log_id": last}).to_string().into()).await;
+        }
         assert!(!hosts[0].leads() && !lagging.leads());
 
         if is_removed {
