@@ -57,7 +57,10 @@ impl Incarnations {
         if holder.id != incarnation.id {
             let silence = now.saturating_duration_since(holder.heard);
             let follows = incarnation.after.contains(&holder.id);
-            let is_restart = follows && (holder.address == incarnation.address || silence >= MOVE_TIMEOUT);
+            // A clone has the history of its disk. A start without any has lost the file.
+            let has_no_history = incarnation.after.is_empty() && incarnation.known_for == 0;
+            let is_restart = (holder.address == incarnation.address && (follows || has_no_history))
+                || (follows && silence >= MOVE_TIMEOUT);
             let is_older = !follows && since < holder.since;
             if !is_restart && !is_older && silence < self.silence {
                 holder.clone_address = Some((incarnation.address, now));
@@ -114,6 +117,16 @@ mod tests {
         assert_eq!(leader.hears(10, &incarnation(2, &[1], 0, 1)), Ok(None));
         // The previous incarnation exited before the cluster saw it.
         assert_eq!(leader.hears(20, &incarnation(4, &[3, 2, 1], 0, 1)), Ok(None));
+    }
+
+    #[test]
+    fn a_restart_that_has_lost_its_history_is_accepted_only_at_the_same_address() {
+        let mut leader = Leader::new();
+        assert_eq!(leader.hears(0, &incarnation(2, &[1], 60_000, 1)), Ok(None));
+        assert!(leader.hears(10, &incarnation(7, &[1], 0, 1)).is_err(), "a clone with the same `advertise`");
+        assert!(leader.hears(20, &incarnation(8, &[], 0, 2)).is_err());
+        assert!(leader.hears(30, &incarnation(3, &[], 0, 1)).is_ok());
+        assert!(leader.hears(530, &incarnation(3, &[], 500, 1)).is_ok());
     }
 
     #[test]
