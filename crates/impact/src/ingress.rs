@@ -216,34 +216,47 @@ fn enforce_former_rules(
 fn merged_addresses<'a>(
     ingress: &'a Ingress,
     stack: &StackName,
-    routed: &'a RoutedService,
+    routes: &'a [IngressRoute],
+    earlier: &'a [EarlierRoutes],
 ) -> Vec<(&'a str, &'a String)> {
     let is_kept = |old: &IngressRoute| {
         let is_same = |new: &IngressRoute| new.has_same_address(old) && new.port.is_some() == old.port.is_some();
-        !old.host.starts_with('*') && routed.routes.iter().any(is_same)
+        !old.host.starts_with('*') && routes.iter().any(is_same)
     };
-    let old = routed.earlier.iter().flat_map(|earlier| &earlier.routes);
-    if old.clone().all(is_kept) {
+    let old = earlier.iter().flat_map(|earlier| &earlier.routes);
+    let redirects = || ingress.of_stack(stack).flat_map(|(_, other)| &other.routes).filter(|one| one.port.is_none());
+    let knows_redirects = |earlier: &EarlierRoutes| redirects().all(|one| earlier.routes.contains(one));
+    if old.clone().all(is_kept) && earlier.iter().all(knows_redirects) {
         return Vec::new();
     }
-    let (mut hosts, paths): (BTreeSet<_>, BTreeSet<_>) =
-        old.chain(&routed.routes).map(|route| (route.host.as_str(), &route.path)).unzip();
-    let targets = ingress.of_stack(stack).flat_map(|(_, other)| &other.routes).filter_map(redirect_target);
-    hosts.extend(targets.filter(|name| hosts.contains(wildcard_of(name).as_str())).collect::<Vec<_>>());
+    let (mut hosts, mut paths): (BTreeSet<_>, BTreeSet<_>) =
+        old.chain(routes).map(|route| (route.host.as_str(), &route.path)).unzip();
+    for redirect in redirects() {
+        let Some(target) = redirect_target(redirect) else { continue };
+        if hosts.contains(target) || hosts.contains(wildcard_of(target).as_str()) {
+            hosts.insert(target);
+            paths.insert(&redirect.path);
+        }
+    }
     hosts.into_iter().flat_map(|host| paths.iter().map(move |path| (host, *path))).collect()
 }
 
 /// A removed path falls to a shorter one, and a name to or from a wildcard. If that has the same service, its older tasks get the
 /// address as they did.
 fn keep_removed_paths(state: &State, document: &mut IngressDocument) {
-    for (key, routed) in &state.ingress.services {
-        let addresses = merged_addresses(&state.ingress, &key.stack, routed).into_iter();
+    let predecessors = state.ingress.routes().filter_map(|(key, routed, route)| {
+        let old = routed.predecessor(route).filter(|old| old.service.stack == key.stack && route.port.is_none())?;
+        Some((&old.service, std::slice::from_ref(route), &old.earlier))
+    });
+    let owners = state.ingress.services.iter().map(|(key, routed)| (key, &routed.routes[..], &routed.earlier));
+    for (key, routes, earlier) in predecessors.chain(owners) {
+        let addresses = merged_addresses(&state.ingress, &key.stack, routes, earlier).into_iter();
         for ((host, path), is_tcp) in addresses.flat_map(|address| [(address, false), (address, true)]) {
             let wider = document.serving_as(host, path, is_tcp);
             let Some(wider) = wider.filter(|one| one.service == *key && one.route.is_tcp() == is_tcp) else { continue };
             let address = IngressRoute { host: host.to_owned(), path: path.clone(), ..wider.route.clone() };
-            let older = older_tasks(state, &key.stack, &routed.earlier, &address);
-            let is_known = |one: &OlderTasks| routed.earlier.iter().any(|earlier| earlier.routes.contains(&one.route));
+            let older = older_tasks(state, &key.stack, earlier, &address);
+            let is_known = |one: &OlderTasks| earlier.iter().any(|earlier| earlier.routes.contains(&one.route));
             if address.port.is_some()
                 && older != wider.older
                 && older.iter().any(is_known)
@@ -254,7 +267,7 @@ fn keep_removed_paths(state: &State, document: &mut IngressDocument) {
                     .older
                     .retain(|one| older.iter().all(|new| one.tasks != new.tasks && one.tasks.is_disjoint(&new.tasks)));
                 served.older.extend(older);
-                served.route = with_redirects_in_force(&routed.earlier, served.route.clone());
+                served.route = with_redirects_in_force(earlier, served.route.clone());
             }
         }
     }

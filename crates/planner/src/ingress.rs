@@ -215,9 +215,11 @@ impl Ingress {
     /// Whether a service still gets the requests of a route that `recipient` has taken from it, directly or by a redirect.
     pub(crate) fn stands_in(&self, giver: &ServiceKey, recipient: &ServiceKey) -> bool {
         let Some(own) = self.services.get(recipient) else { return false };
-        let leads_there = |route: &IngressRoute| {
-            route.port.is_none()
-                && handover::visited(self, giver, &route.host, &route.path).is_some_and(|(key, ..)| key == recipient)
+        let awaited = || own.handovers.iter().filter_map(|one| own.routes.get(one.route));
+        let leads_there = |route: &IngressRoute| match handover::visited(self, giver, &route.host, &route.path) {
+            Some((key, ..)) => route.port.is_none() && key == recipient,
+            // The target may have only longer paths.
+            None => redirects::redirect_target(route).is_some_and(|host| awaited().any(|one| one.host == host)),
         };
         let redirects = |routed: &RoutedService| {
             let given =

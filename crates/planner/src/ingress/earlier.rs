@@ -98,15 +98,17 @@ impl EarlierRoutes {
     #[must_use]
     pub fn for_route(&self, state: &State, stack: &StackName, new: &IngressRoute) -> Option<OlderTasks> {
         let routes = self.routes.iter().filter(|old| old.port.is_some() && kind(old) == kind(new));
-        let serving = |host: &str| {
-            let with_redirects = self.routes.iter().filter(|old| kind(old) == kind(new));
-            final_route(with_redirects, host, &new.path).or_else(|| serving_route(routes.clone(), host, &new.path))
-        };
+        let visited = |host| final_route(self.routes.iter().filter(|old| kind(old) == kind(new)), host, &new.path);
         let redirected = || {
             let present: Vec<_> = state.ingress.of_stack(stack).flat_map(|(_, routed)| &routed.routes).collect();
-            redirected_to(&present, self.routes.iter(), new).find_map(serving)
+            let hosts: Vec<_> = redirected_to(&present, self.routes.iter(), new).collect();
+            let mut all = [new.host.as_str()].into_iter().chain(hosts.iter().copied());
+            hosts
+                .iter()
+                .find_map(|host| visited(*host))
+                .or_else(|| all.find_map(|host| serving_route(routes.clone(), host, &new.path)))
         };
-        let route = serving(&new.host).or_else(redirected).cloned().or_else(|| {
+        let route = visited(new.host.as_str()).or_else(redirected).cloned().or_else(|| {
             // The address is new, but the protocol of the port is known.
             let known = routes.clone().find(|old| old.port == new.port)?;
             Some(new.clone().with_transport_of(known))

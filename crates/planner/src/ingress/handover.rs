@@ -219,24 +219,31 @@ fn is_premature(before: &Ingress, state: &State, giver: &ServiceKey, route: &Ing
     let routes: Vec<_> = services().flat_map(|(_, service)| &service.spec.ingress).collect();
     let target = final_route(routes.into_iter(), host, &route.path).filter(|target| target.host != ANY_HOST);
     let owner = target.and_then(|target| services().find(|(_, service)| service.spec.ingress.contains(target)));
-    target.zip(owner).is_some_and(|(target, (key, service))| {
-        let predecessor = || handover(before, state, (key, service), (0, target))?.predecessor;
-        excludes_old_tasks(before, state, giver, target, &route.path)
-            || (key != giver
+    let site = target.map_or(host, |target| &target.host);
+    services().any(|(key, _)| excludes_old_tasks(before, state, key, target, (site, &route.path)))
+        || target.zip(owner).is_some_and(|(target, (key, service))| {
+            let predecessor = || handover(before, state, (key, service), (0, target))?.predecessor;
+            key != giver
                 && stable::is_unproven(state, key) == Some(true)
                 && !has_ready_task(state, key, service)
-                && predecessor().is_none_or(|old| old.service != *giver))
-    })
+                && predecessor().is_none_or(|old| old.service != *giver)
+        })
 }
 
-/// Whether a service has `target`, or a path of that site below `path`, for which it has no task yet.
-fn excludes_old_tasks(before: &Ingress, state: &State, key: &ServiceKey, target: &IngressRoute, path: &str) -> bool {
+/// Whether a service has `target`, or a path of `site` below `path`, for which it has no task yet.
+fn excludes_old_tasks(
+    before: &Ingress,
+    state: &State,
+    key: &ServiceKey,
+    target: Option<&IngressRoute>,
+    (site, path): (&str, &str),
+) -> bool {
     let is_updating = |service: &&Service| !service.removing && !is_updated(state, key, service);
     let Some(service) = state.services.get(key).filter(is_updating) else { return false };
     let retained = retained::sites(before, state, key).into_iter().flat_map(|site| site.retained);
     let retained: Vec<_> = retained.filter(|one| one.owner == key).map(|one| one.route).collect();
-    let is_below = |one: &IngressRoute| one.host == target.host && std::path::Path::new(&one.path).starts_with(path);
-    let reached = service.spec.ingress.iter().chain(&retained).filter(|one| *one == target || is_below(one));
+    let is_below = |one: &IngressRoute| one.host == site && std::path::Path::new(&one.path).starts_with(path);
+    let reached = service.spec.ingress.iter().chain(&retained).filter(|one| Some(*one) == target || is_below(one));
     let mut handovers =
         reached.filter(|one| one.port.is_some()).filter_map(|one| handover(before, state, (key, service), (0, one)));
     handovers.any(|one| one.predecessor.is_none() && !one.excluded.is_empty())
@@ -250,6 +257,19 @@ pub(super) fn visited<'a>(before: &'a Ingress, key: &ServiceKey, host: &str, pat
     before.same_address(key, final_route(routes.into_iter(), host, path)?).next()
 }
 
+/// The routes to tasks whose visitors are now redirected to `new`.
+fn redirected_sites<'a>(
+    before: &'a Ingress,
+    state: &State,
+    key: &ServiceKey,
+    new: &IngressRoute,
+) -> Vec<OwnedRoute<'a>> {
+    let services = state.services_of(&key.stack).filter(|(_, service)| !service.removing && new.port.is_some());
+    let users: Vec<_> = services.flat_map(|(_, service)| &service.spec.ingress).collect();
+    let former = before.of_stack(&key.stack).flat_map(|(_, routed)| &routed.routes);
+    redirected_to(&users, former, new).filter_map(|host| visited(before, key, host, &new.path)).collect()
+}
+
 /// For a new address that other routes now depend on, as the target of a redirect or as their login: the route of the other service
 /// that has had those requests.
 fn replaced_dependency<'a>(
@@ -258,10 +278,7 @@ fn replaced_dependency<'a>(
     key: &ServiceKey,
     new: &IngressRoute,
 ) -> Option<OwnedRoute<'a>> {
-    let services = state.services_of(&key.stack).filter(|(_, service)| !service.removing && new.port.is_some());
-    let users: Vec<_> = services.flat_map(|(_, service)| &service.spec.ingress).collect();
-    let former = before.of_stack(&key.stack).flat_map(|(_, routed)| &routed.routes);
-    let mut sites = redirected_to(&users, former, new).filter_map(|host| visited(before, key, host, &new.path));
+    let mut sites = redirected_sites(before, state, key, new).into_iter();
     // Of sites that are merged, none may get the visitors of another.
     let redirected =
         sites.next().filter(|(owner, _, old)| sites.all(|other| (other.0, other.2.port) == (owner, old.port)));
@@ -359,7 +376,10 @@ fn origin(
         let is_bypass = protection::is_bypassed(routed, service, route);
         let can_serve = !(on_port.is_empty() || is_other_kind || is_bypass || is_added);
         let wildcard = if can_serve { None } else { foreign_wildcards::predecessor(before, state, key, route) };
-        return (is_other_kind || is_bypass || wildcard.is_some()).then_some((state.revision, wildcard));
+        // Old tasks must not get the visitors of another service, which a redirect brings.
+        let is_merged = replaced(before, key, route).is_none()
+            && redirected_sites(before, state, key, route).iter().any(|(owner, ..)| *owner != key);
+        return (is_other_kind || is_bypass || is_merged || wildcard.is_some()).then_some((state.revision, wildcard));
     };
     let has_unfit = |last: &Handover| {
         let stable = state.services.get(owner).and_then(|service| service.rollout.stable());

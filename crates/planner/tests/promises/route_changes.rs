@@ -275,3 +275,75 @@ fn an_abort_gives_new_tasks_no_route_that_only_the_old_ones_had() {
     let new = [(("x.test", "/"), ("c", Target::Redirect)), (("y.test", "/"), ("a", Target::Port(80)))];
     assert_eq!(check(&old.into(), &new.into(), [2, 0, 2]), Ok(()));
 }
+
+#[test]
+fn merged_sites_do_not_reach_the_old_tasks_of_their_target() {
+    let mut failures = Vec::new();
+    for (wildcard, redirecting) in SERVICES.into_iter().flat_map(|one| SERVICES.map(|other| (one, other))) {
+        let old = Routes::from([
+            (("*.test", "/"), (wildcard, Target::Port(80))),
+            (("x.test", "/api/v1"), ("a", Target::Port(80))),
+            (("y.test", "/"), ("c", Target::Port(80))),
+        ]);
+        for path in ["/", "/api"] {
+            let new = [(("*.test", "/"), (redirecting, Target::Redirect)), (("x.test", path), ("a", Target::Port(80)))];
+            let new = Routes::from(new);
+            failures.extend(check(&old, &new, [2, 0, 0]).err().map(|error| format!("{old:?} to {new:?}: {error}")));
+        }
+    }
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
+}
+
+#[test]
+fn old_tasks_keep_their_port_when_a_redirect_covers_a_part_of_a_site() {
+    let cases: [(Routes, Routes); 7] = [
+        (
+            [
+                (("*.test", "/"), ("a", Target::Port(81))),
+                (("*.test", "/api"), ("a", Target::Redirect)),
+                (("y.test", "/"), ("a", Target::Port(80))),
+            ]
+            .into(),
+            [(("x.test", "/"), ("a", Target::Port(80))), (("y.test", "/"), ("a", Target::Redirect))].into(),
+        ),
+        (
+            [
+                (("*.test", "/"), ("a", Target::Port(80))),
+                (("y.test", "/"), ("a", Target::Port(81))),
+                (("y.test", "/api"), ("a", Target::Redirect)),
+            ]
+            .into(),
+            [(("y.test", "/"), ("a", Target::Port(81)))].into(),
+        ),
+        (
+            [
+                (("*.test", "/"), ("b", Target::Port(80))),
+                (("x.test", "/"), ("a", Target::Redirect)),
+                (("y.test", "/"), ("a", Target::Port(80))),
+            ]
+            .into(),
+            [(("*.test", "/"), ("a", Target::Redirect)), (("x.test", "/"), ("a", Target::Port(80)))].into(),
+        ),
+        (
+            [(("x.test", "/"), ("a", Target::Port(80)))].into(),
+            [(("x.test", "/api"), ("b", Target::Redirect)), (("y.test", "/"), ("a", Target::Port(81)))].into(),
+        ),
+        (
+            [(("*.test", "/"), ("a", Target::Port(80))), (("y.test", "/api"), ("c", Target::Redirect))].into(),
+            [(("y.test", "/"), ("a", Target::Port(81)))].into(),
+        ),
+        (
+            [(("*.test", "/"), ("b", Target::Redirect)), (("x.test", "/api/v1"), ("a", Target::Port(81)))].into(),
+            [(("y.test", "/"), ("a", Target::Port(80)))].into(),
+        ),
+        (
+            [(("x.test", "/api/v1"), ("a", Target::Port(81))), (("y.test", "/"), ("b", Target::Redirect))].into(),
+            [(("y.test", "/api"), ("a", Target::Stripped))].into(),
+        ),
+    ];
+    let checked = cases.iter().flat_map(|(old, new)| [(old, new), (new, old)]);
+    let failures: Vec<_> = checked
+        .filter_map(|(old, new)| check(old, new, [2, 0, 0]).err().map(|error| format!("{old:?} to {new:?}: {error}")))
+        .collect();
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
+}
