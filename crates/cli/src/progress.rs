@@ -73,7 +73,7 @@ pub fn ignore_updates(status: &mut StackStatus, started_all: bool) {
 pub struct Progress {
     /// Whether the lines include the routine steps of tasks, which are noise in a log.
     shows_steps: bool,
-    /// The summaries that were printed for each service, oldest first.
+    /// The states that were printed for each service, oldest first.
     printed: BTreeMap<String, Vec<String>>,
     converged_since: Option<Timestamp>,
     restarts: u32,
@@ -95,13 +95,13 @@ impl Progress {
         let mut changed_lines = Vec::new();
         for service in status.services.iter().filter(|service| is_shown(service)) {
             let key = service.key.service.to_string();
-            let text = summary(service, &status.tasks, self.shows_steps);
+            let (text, state) = summary(service, &status.tasks, self.shows_steps);
             let printed = self.printed.entry(key.clone()).or_default();
-            // A crash loop alternates between the same few summaries.
-            let is_repeated = !self.shows_steps && !service.converged && printed.contains(&text);
-            if !is_repeated && printed.last() != Some(&text) {
+            // A crash loop alternates between the same few states.
+            let is_repeated = !self.shows_steps && !service.converged && printed.contains(&state);
+            if !is_repeated && printed.last() != Some(&state) {
                 changed_lines.push(format!("{key:<16} {text}"));
-                printed.push(text);
+                printed.push(state);
             }
         }
         changed_lines
@@ -218,8 +218,16 @@ pub fn failing_task<'a>(tasks: &'a [TaskView], service: &ServiceView) -> Option<
     })
 }
 
-/// A short summary of a service's state.
-fn summary(service: &ServiceView, tasks: &[TaskView], shows_steps: bool) -> String {
+/// The task whose log best explains why a stack has not converged.
+pub fn awaited_task(status: &StackStatus) -> Option<&TaskView> {
+    let is_open = |task: &TaskView| status.services.iter().any(|one| one.key == task.service && !one.converged);
+    let is_starting = |task: &TaskView| task.desired == DesiredState::Running && task.phase != Phase::Complete;
+    status.tasks.iter().find(|task| task.current && !task.ready && is_starting(task) && is_open(task))
+}
+
+/// A short summary of a service, and its state. Without steps, that is the same for every task and attempt with one problem.
+fn summary(service: &ServiceView, tasks: &[TaskView], shows_steps: bool) -> (String, String) {
+    let is_complete = |task: &TaskView| task.service == service.key && task.current && task.phase == Phase::Complete;
     let mut text = if service.removing {
         format!("{} left", tasks.iter().filter(|task| task.service == service.key && task.ready).count())
     } else if service.skipped {
@@ -229,6 +237,8 @@ fn summary(service: &ServiceView, tasks: &[TaskView], shows_steps: bool) -> Stri
     } else if let Some(job) = &service.job {
         let completed = format!("{}/{} completed", job.completed, service.desired);
         if service.ready > 0 { format!("{completed}, {} running", service.ready) } else { completed }
+    } else if service.converged && service.ready == 0 && service.desired > 0 && tasks.iter().any(is_complete) {
+        format!("{0}/{0} completed", service.desired)
     } else if service.updated != service.ready {
         format!("{}/{} running, {} of them new", service.ready, service.desired, service.updated)
     } else {
@@ -248,11 +258,12 @@ fn summary(service: &ServiceView, tasks: &[TaskView], shows_steps: bool) -> Stri
             && task.message.as_deref().is_some_and(|message| shows_steps || ![CREATING, STARTING].contains(&message))
             && !service.converged
     });
-    if let Some(task) = waiting {
-        let name = crate::commands::list::task_name(task);
-        text.push_str(&format!("; {name} on {}{}", task.node_name, because(task)));
-    }
-    text
+    let Some(task) = waiting else { return (text.clone(), text) };
+    let (name, reason) = (crate::commands::list::task_name(task), because(task));
+    let line = format!("{text}; {name} on {}{reason}", task.node_name);
+    let problem = reason.split_once("; starting again").map_or(reason.as_str(), |(problem, _)| problem);
+    let state = if shows_steps { line.clone() } else { text + problem };
+    (line, state)
 }
 
 #[cfg(test)]
@@ -321,6 +332,29 @@ pub(crate) mod tests {
             });
             assert_eq!(lines, expected);
         }
+    }
+
+    #[test]
+    fn a_log_shows_a_problem_once_for_all_tasks_and_attempts() {
+        let (mut progress, mut status) = (Progress::new(false), job(2, 0, 0, None));
+        let steps =
+            [(1, "unhealthy; starting again at once"), (2, "unhealthy; starting again after 100ms"), (2, "ended")];
+        let lines = steps.map(|(slot, message)| {
+            (status.tasks[0].slot, status.tasks[0].message) = (Slot::Replica(slot), Some(message.to_owned()));
+            progress.changed_lines(&status).len()
+        });
+        assert_eq!(lines, [1, 0, 1]);
+    }
+
+    #[test]
+    fn a_one_shot_service_that_has_ended_is_completed_and_not_awaited() {
+        let mut status = job(2, 0, 0, None);
+        assert!(awaited_task(&status).is_some());
+        status.tasks[0].phase = Phase::Complete;
+        assert!(awaited_task(&status).is_none());
+        let service = &mut status.services[0];
+        (service.job, service.ready, service.converged) = (None, 0, true);
+        assert_eq!(Progress::default().changed_lines(&status), ["job              3/3 completed"]);
     }
 
     #[test]

@@ -302,7 +302,7 @@ fn one_shot_service(status: &StackStatus) -> Option<&ServiceName> {
 }
 
 async fn timed_out(follower: &Follower<'_>, last: Option<&StackStatus>, waiting: &[String]) -> Failure {
-    if let Some(task) = last.iter().flat_map(|status| &status.tasks).find(|task| task.current && !task.ready) {
+    if let Some(task) = last.and_then(crate::progress::awaited_task) {
         show_last_lines(follower.client, task).await;
     }
     let (stack, waited) = (follower.stack, Milliseconds::from(follower.timeout.whole));

@@ -108,9 +108,12 @@ pub(super) fn service(state: &State, key: &ServiceKey, service: &Service) -> Ser
     let image = &service.task_spec.container.image;
     // A renamed service has no slots, but its tasks may still serve.
     let serving = state.tasks_of(key).filter(|task| service.removing && task.status.ready && state.is_up(task.node));
-    let successors: Vec<_> =
-        serving.filter_map(|task| stack_planner::renames::stood_in_for(state, task).next()).collect();
-    let stands_in = successors.first().map(|new| format!("serves until {} can", new.service));
+    let successors: Vec<_> = serving
+        .map(|task| Vec::from_iter(stack_planner::renames::stood_in_for(state, task)))
+        .filter(|new| !new.is_empty())
+        .collect();
+    let all = successors.first().into_iter().flatten().map(|new| new.service.as_str());
+    let stands_in = (!successors.is_empty()).then(|| format!("serves until {} can", Vec::from_iter(all).join(" and ")));
     ServiceView {
         key: key.clone(),
         mode: service.spec.mode.as_str().to_owned(),
