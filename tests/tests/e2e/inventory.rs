@@ -193,8 +193,13 @@ fn a_volume_with_a_damaged_record_is_restored_from_its_own_files() {
     cluster.stack_ok(&["exec", "shop/db", "sh", "-c", "echo kept >/data/rows"]);
     let host = cluster.host_directory("node1");
     let (volume, aside) = (host.join("state/volumes/shop_rows"), host.join("shop_rows.damaged"));
-    cluster.dev(&["kill", "node1"]);
+    cluster.dev(&["kill", "node1", "--daemon"]);
     std::fs::write(volume.join("volume.json"), "").unwrap();
+    cluster.dev(&["restart", "node1", "--daemon"]);
+    cluster.wait("a problem while the task runs", || {
+        let status = text(&cluster.stack(&["status"]));
+        status.contains("volume shop_rows is missing or damaged on node1").then_some(()).ok_or(status)
+    });
     cluster.dev(&["restart", "node1"]);
     waits_for_its_volume(&cluster);
     let log = std::fs::read_to_string(host.join("log/stackd.log")).unwrap();

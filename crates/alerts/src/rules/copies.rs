@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use stack_impact::former_standbys::{FormerStandby, former_standbys};
 use stack_impact::{backups, restored};
 use stack_model::alert::{AlertKind, DATA_KEY};
-use stack_model::{NodeId, ServiceKey, StackName};
+use stack_model::{NodeId, Phase, ServiceKey, StackName, Task};
 use stack_planner::State;
 use stack_planner::names::node_name;
 use stack_planner::volumes::copies::{self, Stranded};
@@ -18,12 +18,14 @@ use super::gaps::{Gap, gaps};
 use super::hosts::lost_key;
 
 pub(super) fn find(state: &State) -> Vec<Finding> {
-    let mut findings: Vec<Finding> = copies::stranded(state).map(|found| stranded(state, &found)).collect();
+    let left: Vec<Stranded<'_>> = copies::stranded(state).collect();
+    let mut findings: Vec<Finding> = left.iter().map(|found| stranded(state, found, &left)).collect();
     findings.extend(copies::unreachable(state).map(|found| unreachable(state, &found)));
     findings.extend(former_standbys(state).map(|found| former_standby(state, found)));
     findings.extend(restored::possibly_moved(state).iter().map(|(key, name)| possibly_moved(state, key, name)));
     findings.extend(departures::detached(state).map(|found| detached(state, found)));
     findings.extend(losses::all(state).map(|loss| lost(state, loss)));
+    findings.extend(missing_in_use(state));
     findings.extend(gaps(state).into_iter().map(unprotected));
     let unmounted = unverified::orphans(state).filter(|(_, name)| volumes::tasks(state, name).next().is_none());
     findings.extend(unmounted.map(|(node, name)| orphan(state, node, name)));
@@ -113,6 +115,30 @@ fn lost(state: &State, Loss { name, node, service, is_rollback, noticed_at }: Lo
         .since(Some(noticed_at))
 }
 
+/// A running task still has its mount, so nothing else shows the loss until it is replaced.
+fn missing_in_use(state: &State) -> impl Iterator<Item = Finding> {
+    let copies =
+        state.volumes.iter().flat_map(|(name, volume)| volume.nodes().into_iter().map(move |node| (name, node)));
+    let is_gone = |(name, node): &(&String, NodeId)| {
+        inventory::reported(state, name, *node).is_none()
+            && inventory::is_missing(state, name, *node)
+            && state.is_up(*node)
+    };
+    copies.filter(is_gone).filter_map(|(name, node)| {
+        let runs = |task: &&Task| task.node == node && task.is_active() && task.status.phase == Phase::Running;
+        let is_reported = || losses::all(state).any(|loss| loss.name == name && loss.node == node);
+        let service = &volumes::tasks(state, name).find(runs).filter(|_| !is_reported())?.service;
+        let node = node_name(state, node);
+        let summary = format!("volume {name} is missing or damaged on {node}, so {service} would not start again");
+        let hint = format!(
+            "do not replace its task yet. If the log of stackd on {node} names a damaged volume.json, the data is intact: see \
+             \"Missing volumes\" in docs/deploy/data.md. Otherwise restore a backup (`stack backup restore {name}`)"
+        );
+        let finding = Finding::new(format!("{DATA_KEY}missing:{name}:{node}"), AlertKind::MissingReplicas, name, summary, hint);
+        Some(finding.of_stack(Some(&service.stack)))
+    })
+}
+
 fn possibly_moved(state: &State, service: &ServiceKey, name: &str) -> Finding {
     let pending = state.nodes.values().filter(|node| state.is_pending(node.id)).map(|node| node.name.as_str());
     let summary = format!("{service} may run without the data of volume {name}");
@@ -158,7 +184,7 @@ fn other_owners(state: &State, name: &str, nodes: &BTreeSet<NodeId>, service: &S
     (!owners.is_empty()).then(|| owners.join(" and "))
 }
 
-fn stranded(state: &State, Stranded { name, nodes, service }: &Stranded<'_>) -> Finding {
+fn stranded(state: &State, Stranded { name, nodes, service }: &Stranded<'_>, left: &[Stranded<'_>]) -> Finding {
     let names: Vec<String> = nodes.iter().map(|node| node_name(state, *node)).collect();
     // Later replicas have begun with empty copies, which have no generation.
     let original = nodes
@@ -189,7 +215,14 @@ fn stranded(state: &State, Stranded { name, nodes, service }: &Stranded<'_>) -> 
             // A restore on a host that is down would fail, and leave the stacks stopped.
             let node = node.map(|node| original.copied().filter(|_| !state.is_up(node)).unwrap_or(node));
             let node = node.map(|node| format!(" --node {}", node_name(state, node))).unwrap_or_default();
-            format!("; `{stop} && stack volume restore {present} FILE{node} && {start}` then puts it in the place of the present data")
+            let restore = format!("{stop} && stack volume restore {present} FILE{node}");
+            // A start would give the task a new anonymous volume in the place of the one that the other hint names.
+            let is_sibling = |other: &Stranded<'_>| other.service == *service && other.name != *name && !is_host_path(other.name);
+            if left.iter().any(is_sibling) {
+                format!("; `{restore}` then puts it in the place of the present data. Restore all volumes of {service} before `{start}`")
+            } else {
+                format!("; `{restore} && {start}` then puts it in the place of the present data")
+            }
         });
         let hint = format!(
             "`stack volume backup {name} FILE --node {first}` saves that data{}; `stack volume rm {name} --node {first}` discards it, \
