@@ -24,6 +24,7 @@ mod network_document;
 pub mod one_offs;
 pub mod origin;
 pub mod redaction;
+pub mod registry_paths;
 pub mod removal;
 pub mod restored;
 pub mod rollback;

@@ -1,8 +1,10 @@
 //! Pure. The repository patterns of the rules for signed images: their validation, and the images that they cover.
 
 use stack_model::{Reference, registry_name};
+use stack_planner::State;
 use stack_planner::images::trust::TrustRule;
-use stack_planner::{State, images};
+
+use crate::registry_paths;
 
 /// Rejects a pattern that can match no image. Also rejects one that matches only some tags, since the same image could
 /// then be run by digest.
@@ -51,8 +53,8 @@ fn repository(name: &str) -> &str {
 /// A name or pattern both as written and fully qualified. Stored rules are compared the same way.
 fn spellings(state: &State, text: &str) -> [String; 2] {
     let written = repository(text);
-    let own =
-        images::own_path(state, written).map(|path| images::with_registry(path).unwrap_or_else(|| path.to_owned()));
+    let own = registry_paths::own_path(state, written)
+        .map(|path| registry_paths::with_registry(path).unwrap_or_else(|| path.to_owned()));
     let name = own.as_deref().unwrap_or(written);
     let (registry, path) = match name.split_once('/') {
         Some((first, rest)) if first.contains(['.', ':']) || first == "localhost" => (registry_name(first), rest),

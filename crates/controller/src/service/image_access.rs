@@ -8,11 +8,12 @@ use stack_api::ErrorCode;
 use stack_api::builds::{BuildConfinement, BuildContext, BuildImageRequest};
 use stack_api::session::{RegistryAccess, RegistryAnswer};
 use stack_api::views::{ImageSource, ResolvedImage};
+use stack_impact::registry_paths;
 use stack_model::access::{Exception, ExceptionKind as Kind, ObjectKind, Principal, Proof, Right};
 use stack_model::node::PROTOCOL_0_4;
 use stack_model::{Digest, Reference, StackName, shipping};
 use stack_planner::access::{AccessChange, owners};
-use stack_planner::images::{self, path_of_name};
+use stack_planner::images::path_of_name;
 use stack_planner::{Command, State, protocol};
 
 use super::confinement::{Limits, max_memory_bytes};
@@ -49,7 +50,7 @@ fn may_pull_digest(principal: &Principal, state: &State, digest: &Digest) -> boo
 pub(super) fn needed_for_name(limits: &Limits<'_>, text: &str) -> Option<Exception> {
     let (state, reference) = (limits.state, text.parse::<Reference>().ok()?);
     let repository = stored_name(state, &reference);
-    let upstream = images::own_path(state, text).and_then(images::with_registry);
+    let upstream = registry_paths::own_path(state, text).and_then(registry_paths::with_registry);
     let has_login = state.registry_credential(upstream.as_deref().unwrap_or(text)).is_some();
     let is_private = state.images.repositories.contains_key(&repository)
         || (has_login && !repository.starts_with("docker.io/library/"));
@@ -60,7 +61,9 @@ pub(super) fn needed_for_name(limits: &Limits<'_>, text: &str) -> Option<Excepti
 /// The repository that a build with this name is stored in.
 fn written_name(state: &State, reference: &Reference) -> String {
     let name = reference.name();
-    images::own_path(state, &name).and_then(|path| images::names_of_path(path).into_iter().next()).unwrap_or(name)
+    registry_paths::own_path(state, &name)
+        .and_then(|path| registry_paths::names_of_path(path).into_iter().next())
+        .unwrap_or(name)
 }
 
 fn denied(principal: &Principal, what: &str, needs: &Exception) -> Failure {
@@ -275,7 +278,7 @@ impl Context {
     ) -> Result<RegistryAnswer, Failure> {
         let state = self.store.state();
         let existing = |path: &str| {
-            let names = images::names_of_path(path);
+            let names = registry_paths::names_of_path(path);
             names
                 .iter()
                 .find(|name| state.images.repositories.contains_key(*name))
@@ -326,7 +329,8 @@ impl Context {
                 }
             }
             RegistryAccess::Probe { repository } | RegistryAccess::Push { repository, .. } => {
-                self.claim_image(&images::names_of_path(&repository).into_iter().next().unwrap_or_default()).await?;
+                self.claim_image(&registry_paths::names_of_path(&repository).into_iter().next().unwrap_or_default())
+                    .await?;
             }
         }
         Ok(RegistryAnswer::Done)
@@ -358,7 +362,7 @@ pub(super) async fn respond(
         Ok(answer) => {
             if let Some(repository) = pushed {
                 let state = context.store.state();
-                let names = images::names_of_path(&repository);
+                let names = registry_paths::names_of_path(&repository);
                 let stack = names.iter().find_map(|name| owners::owner(&state, ObjectKind::Image, name));
                 context.audit("image push", stack, &repository).await;
             }

@@ -10,6 +10,7 @@ use stack_api::bodies::ImageQuery;
 use stack_api::routes;
 use stack_api::views::{ImageSource, ImageView, ResolvedImage};
 use stack_identity::mesh::with_request_id;
+use stack_impact::registry_paths;
 use stack_model::access::{ObjectKind, Role};
 use stack_model::signature::Signature;
 use stack_model::spec::{PullPolicy, ServiceSpec};
@@ -77,11 +78,11 @@ fn digest_in(reference: &str) -> Option<Digest> {
 /// The repository in the state that a reference refers to.
 pub(super) fn stored_name(state: &State, reference: &Reference) -> String {
     let name = reference.name();
-    let names: Vec<_> = match images::own_path(state, &name) {
+    let names: Vec<_> = match registry_paths::own_path(state, &name) {
         // Earlier releases stored a build under the name with the host.
-        Some(path) => images::names_of_path(path).into_iter().chain([name.clone()]).collect(),
+        Some(path) => registry_paths::names_of_path(path).into_iter().chain([name.clone()]).collect(),
         None => {
-            let pushed = images::names_of_path(&images::path_of_registry(&name));
+            let pushed = registry_paths::names_of_path(&images::path_of_registry(&name));
             std::iter::once(name.clone()).chain(pushed.into_iter().filter(|name| !images::is_mirrored(name))).collect()
         }
     };
@@ -92,7 +93,9 @@ pub(super) fn stored_name(state: &State, reference: &Reference) -> String {
 /// their pulls anyway, and the upstream name needs no login at the mirror and tracks the upstream tag.
 fn bypass_mirror(state: &State, service: &mut ServiceSpec) {
     for image in service.container.images_mut() {
-        if let Some(upstream) = images::own_path(state, &image.reference).and_then(images::with_registry) {
+        if let Some(upstream) =
+            registry_paths::own_path(state, &image.reference).and_then(registry_paths::with_registry)
+        {
             image.reference = upstream;
         }
     }
@@ -102,7 +105,8 @@ fn bypass_mirror(state: &State, service: &mut ServiceSpec) {
 fn hides_registry(state: &State, reference: &str) -> Option<String> {
     let registry = registry_of(reference);
     let is_built = kept_with_build(state, reference).is_some_and(|(_, build)| build.is_some());
-    let is_foreign = reference.starts_with(&format!("{registry}/")) && images::own_path(state, reference).is_none();
+    let is_foreign =
+        reference.starts_with(&format!("{registry}/")) && registry_paths::own_path(state, reference).is_none();
     (is_foreign && !is_built).then(|| {
         format!(
             "the image was loaded or pushed into the cluster, so {registry} is not queried. Run `stack image pull \

@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use proptest::prelude::*;
+use stack_impact::registry_paths::names_of_path;
 use stack_impact::trust_patterns::check_pattern;
 use stack_impact::trust_patterns::rules_for;
 use stack_model::{Availability, Digest, ManifestSummary, Milliseconds, NodeId, Readiness, Timestamp};
 use stack_planner::images::trust::TrustRule;
 use stack_planner::images::{
-    ImageTarget, NewManifest, borrows, copies_of, names_of_path, needed_only_on, path_of_name, place, tagged,
-    unfinished,
+    ImageTarget, NewManifest, borrows, copies_of, needed_only_on, path_of_name, place, tagged, unfinished,
 };
 use stack_planner::{Command, Rejected, State};
 use stack_testkit::cluster::{Cluster, node};
