@@ -1,7 +1,7 @@
 //! Request bodies.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
 use stack_model::address_pools::AddressPools;
@@ -19,9 +19,17 @@ pub struct InitRequest {
     /// The address to advertise to other hosts; defaults to the configured one.
     #[schema(value_type = Option<String>)]
     pub advertise: Option<SocketAddr>,
-    /// Encrypt overlay networks by default.
+    /// Encrypt overlay networks by default, even if this host cannot. Without it they are encrypted if it can.
     #[serde(default)]
     pub encrypt_networks: bool,
+    /// Leave overlay networks unencrypted by default.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub no_encrypt_networks: bool,
+    /// The address at which the client reaches the host. If it is public and the host's own is private, as behind 1:1 NAT, it is
+    /// the default for `advertise`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>)]
+    pub reached_at: Option<IpAddr>,
     /// The address to listen on while the host is a member. Port 0 uses the configured port.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
@@ -49,7 +57,37 @@ pub struct JoinClusterRequest {
     pub listen: Option<SocketAddr>,
 }
 
-/// `POST /v1/join`: the only route for a peer without a certificate.
+/// `POST /v1/join/probe`. Meanwhile the host sends `nonce`, big-endian, on each connection to its port.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct JoinProbeRequest {
+    /// The join token.
+    pub token: String,
+    /// The address that the host would advertise.
+    #[schema(value_type = String)]
+    pub address: SocketAddr,
+    /// Tells this host from another one at the same address.
+    pub nonce: u64,
+}
+
+/// How a controller reaches a host that is about to join.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct JoinProbeResponse {
+    /// The role that the token grants.
+    pub role: NodeRole,
+    /// The source address of the request, with the port of `address`.
+    #[schema(value_type = String)]
+    pub source: SocketAddr,
+    /// Those of `address` and `source` at which the host has responded. If both are the same, nothing is probed.
+    #[schema(value_type = Vec<String>)]
+    pub reachable: Vec<SocketAddr>,
+    /// The controllers' addresses.
+    #[schema(value_type = Vec<String>)]
+    pub controllers: Vec<SocketAddr>,
+}
+
+/// `POST /v1/join`. A peer without a certificate can call only this route and its probe.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct JoinRequest {

@@ -28,6 +28,12 @@ pub struct ExaminedHost {
     pub address: SocketAddr,
     /// Whether it is a controller, which every host must be able to reach.
     pub is_controller: bool,
+    /// It gets no probes, because it accepts no connections.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub behind_nat: bool,
+    /// Its WireGuard port. If set, that is probed instead of the VXLAN port.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tunnel_port: Option<u16>,
 }
 
 /// The severity of a finding.

@@ -22,7 +22,7 @@ pub use self::access::{
 };
 pub use self::backups::{BackupChoice, BackupCommand, BackupSource};
 pub use self::changes::ChangeCommand;
-pub use self::clusters::{ClusterCommand, TokenRole};
+pub use self::clusters::{ClusterCommand, Encryption, TokenRole};
 pub use self::images::{BuilderCommand, ImageCommand, ImageTokenCommand, TrustCommand};
 pub use self::ingress::{AcmeArguments, DnsCommand, IngressCommand};
 pub use self::monitoring::{

@@ -4,6 +4,7 @@
 use std::ffi::OsString;
 use std::fs::File;
 use std::io::{Read, Write};
+use std::net::{IpAddr, ToSocketAddrs as _};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
@@ -54,6 +55,17 @@ impl std::str::FromStr for Target {
     }
 }
 
+impl Target {
+    /// The IPv4 address that ssh connects to, by the user's configuration. `None` behind a jump host.
+    pub fn address(&self) -> Option<IpAddr> {
+        let settings = Command::new("ssh").args(["-G", "--", &self.host]).stdin(Stdio::null()).output().ok()?.stdout;
+        let settings = String::from_utf8(settings).ok()?;
+        let setting = |name: &str| settings.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
+        let host = setting("hostname").filter(|_| setting("proxyjump").or(setting("proxycommand")).is_none())?;
+        (host, 0).to_socket_addrs().ok()?.map(|address| address.ip()).find(IpAddr::is_ipv4)
+    }
+}
+
 /// What the host does after installation.
 #[derive(Debug)]
 pub enum Task {
@@ -67,6 +79,8 @@ pub enum Task {
     /// Create a cluster and print a context.
     Create {
         operator: String,
+        /// The address that ssh connects to. Empty if it is unknown.
+        reached_at: String,
         /// The flags of `stack cluster init`.
         arguments: Vec<String>,
     },
@@ -81,7 +95,9 @@ fn quoted(word: &str) -> String {
 fn command_line(architecture: &str, task: &Task) -> String {
     let (name, words): (&str, Vec<&String>) = match task {
         Task::Join { arguments, .. } => ("join", arguments.iter().collect()),
-        Task::Create { operator, arguments } => ("create", std::iter::once(operator).chain(arguments).collect()),
+        Task::Create { operator, reached_at, arguments } => {
+            ("create", [operator, reached_at].into_iter().chain(arguments).collect())
+        }
     };
     // Non-root users run it with `sudo -n`, because the connection has no terminal for a password prompt.
     let as_root = r#"if [ "$(id -u)" = 0 ]; then exec sh -c "$@"; else exec sudo -n sh -c "$@"; fi"#;

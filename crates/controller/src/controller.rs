@@ -275,6 +275,7 @@ pub(crate) fn first_identity(
     let lifetime = time::Duration::try_from(tuning.certificate_lifetime).unwrap_or(time::Duration::days(90));
     let subject = Subject::Node { id: node, role: NodeRole::Controller };
     Ok(NodeIdentity {
+        behind_nat: false,
         cluster_id,
         node,
         role: NodeRole::Controller,

@@ -19,6 +19,7 @@ use stack_model::{NodeId, NodeRole};
 use tokio::sync::watch;
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
+use super::dialer::{Dialer, Hairpin};
 use super::peer::{self, Peer, PeerError};
 use super::trust::{Trust, Verifier, certificates};
 
@@ -49,6 +50,9 @@ pub struct NodeIdentity {
     /// The last known controller addresses.
     #[serde(default)]
     pub controllers: Vec<std::net::SocketAddr>,
+    /// The last result of the NAT detection, so that a restart does not interrupt the paths to this host.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub behind_nat: bool,
 }
 
 impl fmt::Debug for NodeIdentity {
@@ -173,7 +177,8 @@ impl ResolvesClientCert for Current {
 /// This host's identity, ready for TLS.
 #[derive(Debug)]
 pub struct Credentials {
-    identity: RwLock<Arc<NodeIdentity>>,
+    identity: Arc<RwLock<Arc<NodeIdentity>>>,
+    hairpin: Option<Hairpin>,
     current: Arc<Current>,
     trust: watch::Sender<Arc<Trust>>,
     renewals: watch::Sender<()>,
@@ -231,10 +236,27 @@ impl Credentials {
         Ok(Self {
             trust: watch::Sender::new(Arc::new(Trust::new(&identity.ca_certificate, document)?)),
             current: Arc::new(Current(RwLock::new(certified(&identity)?))),
-            identity: RwLock::new(Arc::new(identity)),
+            identity: Arc::new(RwLock::new(Arc::new(identity))),
+            hairpin: None,
             renewals: watch::Sender::new(()),
             changing: Mutex::new(()),
         })
+    }
+
+    /// For a host whose advertised address belongs to a NAT gateway.
+    #[must_use]
+    pub fn with_hairpin(self, hairpin: Option<Hairpin>) -> Self {
+        Self { hairpin, ..self }
+    }
+
+    /// The address to connect to for an advertised one.
+    #[must_use]
+    pub fn dial(&self, advertised: std::net::SocketAddr) -> std::net::SocketAddr {
+        Hairpin::resolve(self.hairpin, advertised)
+    }
+
+    pub(crate) fn dialer(&self) -> Result<Dialer, CredentialsError> {
+        Ok(Dialer { tls: self.client_config()?, identity: Arc::clone(&self.identity), hairpin: self.hairpin })
     }
 
     /// Removes the stored access document, when a host leaves its cluster or joins one.
@@ -374,6 +396,7 @@ mod tests {
         let node = NodeId::from_bits(7);
         let subject = Subject::Node { id: node, role: NodeRole::Worker };
         NodeIdentity {
+            behind_nat: false,
             cluster_id: "test".to_owned(),
             node,
             role: NodeRole::Worker,

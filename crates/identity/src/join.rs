@@ -9,8 +9,10 @@ use std::time::{Duration, Instant};
 use rand::Rng as _;
 use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use stack_api::bodies::{JoinRequest, JoinResponse};
+use stack_api::routes::Route;
 use stack_api::{Client, Endpoint, ErrorBody, ErrorCode, routes};
 use stack_model::{NodeDescription, NodeRole};
 
@@ -60,6 +62,17 @@ pub enum JoinError {
     /// The response violates the API contract.
     #[error("the response from the controller {controller} is invalid: {reason}")]
     Answer { controller: SocketAddr, reason: String },
+    #[error(
+        "a controller must accept connections, but this host is behind NAT: it does not respond at {address} or at {public}. \
+         Forward or open port {}/tcp, or join it as a worker",
+        address.port()
+    )]
+    BehindNat { address: SocketAddr, public: SocketAddr },
+    #[error(
+        "the controller at {controller} advertises {advertised}, which this host cannot reach. Behind 1:1 NAT, set `advertise` \
+         to the public address in stackd.toml of each controller, and restart stackd there"
+    )]
+    PrivateControllers { controller: SocketAddr, advertised: SocketAddr },
     #[error("cannot generate a key")]
     Key(#[from] IssueError),
     /// The pending identity cannot be saved.
@@ -187,14 +200,15 @@ pub async fn join(
         description: target.description.clone(),
         raft_id: Some(raft_id),
     };
-    let deadline = Instant::now() + ELECTION_TIMEOUT;
-    let response = loop {
-        match ask_each(&token, &target.controllers, &request, previous).await {
-            Err(error) if error.is_unavailable() && Instant::now() < deadline => tokio::time::sleep(RETRY_DELAY).await,
-            outcome => break outcome?,
-        }
-    };
+    let (controller, response): (_, JoinResponse) =
+        call(&token, &target.controllers, (routes::JOIN, &request), previous).await?;
+    let ca = CertificateDer::from_pem_slice(response.ca_certificate.as_bytes())
+        .map_err(|error| JoinError::Answer { controller, reason: format!("invalid CA certificate: {error}") })?;
+    if ca_digest(&ca) != *token.authority() {
+        return Err(JoinError::WrongCluster { controller });
+    }
     Ok(NodeIdentity {
+        behind_nat: previous.is_some_and(|previous| previous.behind_nat),
         address: Some(target.address),
         cluster_id: response.cluster_id,
         node,
@@ -207,19 +221,35 @@ pub async fn join(
     })
 }
 
-/// Tries the controllers in turn. Of their failures, one that may pass is preferred.
-async fn ask_each(
+/// Calls a route that takes a join token. Returns the controller that has responded, too.
+pub(crate) async fn call<A: DeserializeOwned>(
     token: &JoinToken,
     controllers: &[SocketAddr],
-    request: &JoinRequest,
+    request: (Route, &(impl Serialize + Sync)),
     previous: Option<&NodeIdentity>,
-) -> Result<JoinResponse, JoinError> {
+) -> Result<(SocketAddr, A), JoinError> {
+    let deadline = Instant::now() + ELECTION_TIMEOUT;
+    loop {
+        match ask_each(token, controllers, request, previous).await {
+            Err(error) if error.is_unavailable() && Instant::now() < deadline => tokio::time::sleep(RETRY_DELAY).await,
+            outcome => return outcome,
+        }
+    }
+}
+
+/// Tries the controllers in turn. Of their failures, one that may pass is preferred.
+async fn ask_each<A: DeserializeOwned>(
+    token: &JoinToken,
+    controllers: &[SocketAddr],
+    request: (Route, &(impl Serialize + Sync)),
+    previous: Option<&NodeIdentity>,
+) -> Result<(SocketAddr, A), JoinError> {
     let mut last = JoinError::NoController;
     for &controller in controllers {
         match ask(token, controller, request, previous).await {
             Err(error) if error.is_unavailable() => last = error,
             Err(error) if error.is_no_controller() => last = if last.is_unavailable() { last } else { error },
-            outcome => return outcome,
+            outcome => return outcome.map(|response| (controller, response)),
         }
     }
     Err(last)
@@ -238,12 +268,12 @@ pub async fn is_same_cluster(previous: &NodeIdentity, token: &JoinToken, control
     client.invoke::<serde::de::IgnoredAny>(routes::OPENAPI, &[], Duration::from_secs(15)).await.is_ok()
 }
 
-async fn ask(
+async fn ask<A: DeserializeOwned>(
     token: &JoinToken,
     controller: SocketAddr,
-    request: &JoinRequest,
+    (route, request): (Route, &(impl Serialize + Sync)),
     previous: Option<&NodeIdentity>,
-) -> Result<JoinResponse, JoinError> {
+) -> Result<A, JoinError> {
     let unreachable = |reason: String| JoinError::Unreachable { controller, reason };
     let unclear = |reason: String| JoinError::Answer { controller, reason };
     let tls = stack_api::pinned::builder(token.ca()).map_err(|error| unreachable(error.to_string()))?;
@@ -268,7 +298,7 @@ async fn ask(
         .timeout(Duration::from_secs(15))
         .build()
         .map_err(|error| unreachable(error.to_string()))?;
-    let url = format!("https://{}:{}{}", routes::CONTROLLER_SERVER_NAME, controller.port(), routes::JOIN.path);
+    let url = format!("https://{}:{}{}", routes::CONTROLLER_SERVER_NAME, controller.port(), route.path);
     let response = client.post(url).json(request).send().await.map_err(|error| {
         if is_wrong_cluster(&error) { JoinError::WrongCluster { controller } } else { unreachable(reason(&error)) }
     })?;
@@ -280,11 +310,5 @@ async fn ask(
             Err(_) => unclear(format!("status {status} without an error body")),
         });
     }
-    let answer: JoinResponse = serde_json::from_slice(&bytes).map_err(|error| unclear(error.to_string()))?;
-    let ca = CertificateDer::from_pem_slice(answer.ca_certificate.as_bytes())
-        .map_err(|error| unclear(format!("invalid CA certificate: {error}")))?;
-    if ca_digest(&ca) != *token.authority() {
-        return Err(JoinError::WrongCluster { controller });
-    }
-    Ok(answer)
+    serde_json::from_slice(&bytes).map_err(|error| unclear(error.to_string()))
 }

@@ -3,11 +3,14 @@
 
 pub mod authority;
 pub mod credentials;
+mod dialer;
 pub mod empty_chunks;
 pub mod incarnation;
 pub mod join;
 pub mod mesh;
+pub mod nat;
 pub mod peer;
+pub mod relay;
 pub mod renewal;
 mod server_names;
 pub mod token;
@@ -15,6 +18,7 @@ mod trust;
 
 pub use authority::{CertificateAuthority, IssueError, Subject};
 pub use credentials::{Credentials, CredentialsError, NodeIdentity};
+pub use dialer::Hairpin;
 pub use join::{JoinError, JoinTarget};
 pub use peer::{Peer, PeerCertificate, PeerError};
 pub use server_names::server_names;

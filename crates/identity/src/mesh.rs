@@ -1,21 +1,24 @@
 //! Connections to other hosts: HTTP/2 over mutual TLS. The name in the certificate identifies a host, regardless of its
 //! address. Each host gets two connections, one for requests and one for long streams (logs, images), so streams never
-//! delay Raft.
+//! delay Raft. A host that accepts no connection is reached through a [relay](crate::relay).
 
 use std::collections::HashMap;
+use std::collections::hash_map::Entry;
 use std::fmt;
 use std::net::SocketAddr;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use reqwest::dns::{Name, Resolve, Resolving};
-use stack_api::client::{CONNECTION_WINDOW, STREAM_WINDOW};
 use stack_api::{ErrorBody, REQUEST_ID_HEADER, routes};
-use stack_model::NodeId;
+use stack_model::{NodeId, NodeRole};
 
+use crate::dialer::Dialer;
 use crate::empty_chunks::WithoutEmptyChunks;
+use crate::relay::{Listening, Relays};
 use crate::{Credentials, CredentialsError};
 
 /// The keepalive timeout for the request connection. It is short because elections depend on it.
@@ -24,6 +27,10 @@ const CALL_KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(2);
 /// not abort the transfer.
 const STREAM_KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// How long a direct connection is tried before a controller is asked for a relay.
+const HEAD_START: Duration = Duration::from_millis(250);
+/// It covers a lost SYN, which is sent again after a second.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 /// No host boots faster than this.
 const MIN_BOOT_TIME: Duration = Duration::from_millis(250);
 
@@ -89,6 +96,10 @@ struct Pool {
 }
 
 impl Pool {
+    fn new(builder: reqwest::ClientBuilder) -> Result<Self, reqwest::Error> {
+        Ok(Self { client: builder.build()?, last_responses: Arc::default() })
+    }
+
     async fn execute(
         &self,
         (node, address): (NodeId, SocketAddr),
@@ -101,12 +112,24 @@ impl Pool {
     }
 }
 
+/// Which of the two connections to a host.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+enum Lane {
+    Calls,
+    Streams,
+}
+
 /// The client for calls to other hosts. Cheap to clone.
 #[derive(Clone)]
 pub struct Mesh {
     calls: Pool,
     streams: Pool,
+    stream_timeout: Duration,
     addresses: Arc<Addresses>,
+    dialer: Arc<Dialer>,
+    relays: Arc<Relays>,
+    /// The connections through each controller.
+    relayed: Arc<Mutex<HashMap<(SocketAddr, Lane), Pool>>>,
 }
 
 impl fmt::Debug for Mesh {
@@ -118,28 +141,27 @@ impl fmt::Debug for Mesh {
 impl Mesh {
     /// Creates a client that authenticates with these credentials.
     pub fn new(credentials: &Credentials) -> Result<Self, CredentialsError> {
-        let addresses = Arc::new(Addresses::default());
-        let connections = |silence: Duration| -> Result<Pool, CredentialsError> {
-            reqwest::Client::builder()
-                .tls_backend_preconfigured(credentials.client_config()?)
-                .no_proxy()
-                .redirect(reqwest::redirect::Policy::none())
-                .http2_prior_knowledge()
-                .http2_initial_stream_window_size(STREAM_WINDOW)
-                .http2_initial_connection_window_size(CONNECTION_WINDOW)
-                .http2_keep_alive_interval(Duration::from_secs(1))
-                .http2_keep_alive_timeout(silence)
-                .http2_keep_alive_while_idle(true)
-                .tcp_nodelay(true)
-                .tcp_user_timeout(2 * silence)
-                .connect_timeout(Duration::from_millis(1500))
-                .dns_resolver(Arc::new(Resolver(Arc::clone(&addresses))))
-                .build()
-                .map(|client| Pool { client, last_responses: Arc::default() })
+        Self::with_stream_timeout(credentials, STREAM_KEEPALIVE_TIMEOUT)
+    }
+
+    /// Its streams fail after the other host has been silent for `stream_timeout`.
+    pub fn with_stream_timeout(credentials: &Credentials, stream_timeout: Duration) -> Result<Self, CredentialsError> {
+        let (addresses, dialer) = (Arc::new(Addresses::default()), Arc::new(credentials.dialer()?));
+        let connections = |silence: Duration| {
+            Pool::new(dialer.client(silence).dns_resolver(Arc::new(Resolver(Arc::clone(&addresses)))))
                 .map_err(|error| CredentialsError::Tls(rustls::Error::General(innermost(&error))))
         };
-        let (calls, streams) = (connections(CALL_KEEPALIVE_TIMEOUT)?, connections(STREAM_KEEPALIVE_TIMEOUT)?);
-        Ok(Self { calls, streams, addresses })
+        let (calls, streams) = (connections(CALL_KEEPALIVE_TIMEOUT)?, connections(stream_timeout)?);
+        let relays = Arc::new(Relays::new(Arc::clone(&dialer)));
+        Ok(Self { calls, streams, stream_timeout, addresses, dialer, relays, relayed: Arc::default() })
+    }
+
+    /// Whether this node, and no other host, accepts a new connection at the address. No relay is used.
+    pub async fn is_reachable(&self, (node, address): (NodeId, SocketAddr)) -> bool {
+        let name = routes::node_server_name(node);
+        let client = self.dialer.client(CALL_KEEPALIVE_TIMEOUT).connect_timeout(PROBE_TIMEOUT).resolve(&name, address);
+        let Ok(client) = client.build() else { return false };
+        client.head(format!("https://{name}:{}/", address.port())).send().await.is_ok()
     }
 
     /// Sends a request. The response may have any status, and should be read promptly.
@@ -153,13 +175,13 @@ impl Mesh {
         timeout: Duration,
     ) -> Result<reqwest::Response, MeshError> {
         let (started, (node, address)) = (Instant::now(), target);
-        let verified = tokio::time::timeout(timeout, self.drop_stale_connection(&self.calls, target)).await;
-        verified.map_err(|_| MeshError::Timeout { node, address, timeout })??;
-        let request = self.request(&self.calls, target, method, path_and_query, body).headers(headers);
-        self.calls.execute(target, request.timeout(timeout.saturating_sub(started.elapsed())), Some(timeout)).await
+        let connected = tokio::time::timeout(timeout, self.connect(Lane::Calls, target)).await;
+        let pool = connected.map_err(|_| MeshError::Timeout { node, address, timeout })??;
+        let request = self.request(&pool, target, method, path_and_query, body).headers(headers);
+        pool.execute(target, request.timeout(timeout.saturating_sub(started.elapsed())), Some(timeout)).await
     }
 
-    /// [`Self::send`] in one round trip, for a caller that repeats its requests.
+    /// [`Self::send`] in one round trip and without a relay, for a caller that repeats its requests.
     pub async fn send_at_once(
         &self,
         target: (NodeId, SocketAddr),
@@ -182,21 +204,99 @@ impl Mesh {
         headers: http::HeaderMap,
         body: reqwest::Body,
     ) -> Result<reqwest::Response, MeshError> {
-        self.drop_stale_connection(&self.streams, target).await?;
-        let request = self.request(&self.streams, target, method, path_and_query, body).headers(headers);
-        self.streams.execute(target, request, None).await
+        let pool = self.connect(Lane::Streams, target).await?;
+        let request = self.request(&pool, target, method, path_and_query, body).headers(headers);
+        pool.execute(target, request, None).await
+    }
+
+    /// The pool that reaches a host: directly, or else through a controller.
+    async fn connect(&self, lane: Lane, target: (NodeId, SocketAddr)) -> Result<Pool, MeshError> {
+        let (node, address) = target;
+        if let Some(controller) = self.relays.last_used(node) {
+            match self.connect_through(controller, lane, target).await {
+                Ok(pool) => return Ok(pool),
+                Err(_) => self.relays.forget(node),
+            }
+        }
+        let pool = if lane == Lane::Calls { &self.calls } else { &self.streams };
+        let direct = async {
+            match self.greet(pool, target).await {
+                Ok(()) | Err(MeshError::Broken { .. }) => Ok(pool.clone()),
+                Err(error) => Err(error),
+            }
+        };
+        let own = self.dialer.identity();
+        if node == own.node || own.controllers.contains(&address) {
+            return direct.await;
+        }
+        let (mut direct, mut lookup) = (pin!(direct), pin!(self.relays.look_up(node)));
+        let found = tokio::select! {
+            connected = &mut direct => Err(connected),
+            found = async { tokio::time::sleep(HEAD_START).await; (&mut lookup).await } => Ok(found),
+        };
+        let (found, error) = match found {
+            Err(Ok(pool)) => return Ok(pool),
+            Err(Err(error)) => (lookup.await, error),
+            Ok(Some((controller, Listening::Here))) => return self.use_relay(controller, lane, target).await,
+            Ok(found) => match direct.await {
+                Ok(pool) => return Ok(pool),
+                Err(error) => (found, error),
+            },
+        };
+        match found {
+            Some((controller, Listening::Here)) => self.use_relay(controller, lane, target).await,
+            // A firewall may admit controllers and no other hosts.
+            Some((controller, Listening::AtItsAddress)) if own.role == NodeRole::Worker => {
+                self.use_relay(controller, lane, target).await.map_err(|_| error)
+            }
+            Some((_, Listening::Elsewhere)) => {
+                let reason = "it is behind NAT, and has no connection to a controller".to_owned();
+                Err(MeshError::Connect { node, address, reason })
+            }
+            Some((_, Listening::AtItsAddress)) | None => Err(error),
+        }
+    }
+
+    async fn use_relay(
+        &self,
+        controller: SocketAddr,
+        lane: Lane,
+        target: (NodeId, SocketAddr),
+    ) -> Result<Pool, MeshError> {
+        let pool = self.connect_through(controller, lane, target).await?;
+        self.relays.remember(target.0, controller);
+        Ok(pool)
+    }
+
+    async fn connect_through(
+        &self,
+        controller: SocketAddr,
+        lane: Lane,
+        target: (NodeId, SocketAddr),
+    ) -> Result<Pool, MeshError> {
+        let pool = match self.relayed.lock().entry((controller, lane)) {
+            Entry::Occupied(known) => known.get().clone(),
+            Entry::Vacant(new) => {
+                // Calls share the host's connection to the controller with streams, and may wait behind them.
+                let pool = self.relays.proxied(controller, self.stream_timeout).and_then(Pool::new);
+                new.insert(pool.map_err(|error| failure(target.0, target.1, None, &error))?).clone()
+            }
+        };
+        if let Err(error) = self.greet(&pool, target).await {
+            // The second attempt shows whether it was the connection that broke, or the relay.
+            let MeshError::Broken { .. } = error else { return Err(error) };
+            self.greet(&pool, target).await?;
+        }
+        Ok(pool)
     }
 
     /// A host that lost power has closed no connection, and resets it at its next use. Few requests can be repeated, so one without
     /// an effect goes first.
-    async fn drop_stale_connection(&self, pool: &Pool, target: (NodeId, SocketAddr)) -> Result<(), MeshError> {
+    async fn greet(&self, pool: &Pool, target: (NodeId, SocketAddr)) -> Result<(), MeshError> {
         if pool.last_responses.read().get(&target.0).is_some_and(|at| at.elapsed() < MIN_BOOT_TIME) {
             return Ok(());
         }
-        match pool.execute(target, self.request(pool, target, http::Method::HEAD, "/", "".into()), None).await {
-            Ok(_) | Err(MeshError::Broken { .. }) => Ok(()),
-            Err(error) => Err(error),
-        }
+        pool.execute(target, self.request(pool, target, http::Method::HEAD, "/", "".into()), None).await.map(drop)
     }
 
     fn request(
@@ -207,7 +307,7 @@ impl Mesh {
         path_and_query: &str,
         body: reqwest::Body,
     ) -> reqwest::RequestBuilder {
-        let name = routes::node_server_name(node);
+        let (name, address) = (routes::node_server_name(node), self.dialer.dial(address));
         let known = self.addresses.0.read().get(&name).copied();
         if known != Some(address) {
             self.addresses.0.write().insert(name.clone(), address);

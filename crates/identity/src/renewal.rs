@@ -50,7 +50,8 @@ pub fn renew_at(from: i64, until: i64, draw: f64) -> i64 {
 pub async fn renew(credentials: &Credentials, state_directory: &std::path::Path) -> Result<(), RenewError> {
     let identity = credentials.identity();
     let (key, certificate_request) = authority::new_key()?;
-    let client = Client::new(Endpoint::Controllers(identity.controllers.clone()), Some(&identity.client_identity()))?;
+    let controllers = identity.controllers.iter().map(|address| credentials.dial(*address)).collect();
+    let client = Client::new(Endpoint::Controllers(controllers), Some(&identity.client_identity()))?;
     let request = CertificateRequest { name: None, certificate_request };
     let response: CertificateResponse =
         client.call(routes::CERTIFICATE, &[], None::<&()>, Some(&request), TIMEOUT).await?;
@@ -70,6 +71,7 @@ pub async fn recover(credentials: &Credentials, state_directory: &std::path::Pat
         identity.controllers.iter().partition(|address| Some(**address) == identity.address);
     let request = CertificateRequest { name: None, certificate_request: authority::request_for(&identity.key)? };
     let controllers = if others.is_empty() { own } else { others };
+    let controllers = controllers.into_iter().map(|address| credentials.dial(address)).collect();
     let client = Client::new(Endpoint::Controllers(controllers), Some(&identity.client_identity()))?;
     let response: CertificateResponse =
         client.call(routes::CERTIFICATE, &[], None::<&()>, Some(&request), TIMEOUT).await?;

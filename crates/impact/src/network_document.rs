@@ -74,6 +74,8 @@ fn own_name(state: &State, id: TaskId, task: &Task) -> Option<String> {
 #[must_use]
 pub fn network_document(state: &State, name: &str) -> Option<NetworkDocument> {
     let network = state.networks.get(name)?;
+    let protocol = network.hosts.keys().filter_map(|node| Some(state.nodes.get(node)?.description.protocol)).min();
+    let has_nat_traversal = encryption::is_encrypted(network) && protocol.is_none_or(|all| all >= PROTOCOL_0_4);
     let host = |(node, number): (&NodeId, &u32)| {
         let entry = state.nodes.get(node)?;
         let announced = entry.description.encryption.as_ref().filter(|_| encryption::is_encrypted(network));
@@ -82,10 +84,11 @@ pub fn network_document(state: &State, name: &str) -> Option<NetworkDocument> {
             addresses: network.addresses(*number),
             mtu: entry.description.mtu,
             keys: announced.map(|announced| announced.keys.clone()).unwrap_or_default(),
+            behind_nat: has_nat_traversal && entry.description.behind_nat,
+            private_addresses: if has_nat_traversal { entry.description.private_addresses.clone() } else { Vec::new() },
         };
         Some((*node, host))
     };
-    let protocol = network.hosts.keys().filter_map(|node| Some(state.nodes.get(node)?.description.protocol)).min();
     let [has_task_names, has_task_ports] =
         [PROTOCOL_0_2, PROTOCOL_0_4].map(|needed| protocol.is_none_or(|all| all >= needed));
     let tasks = || network.tasks.keys().filter_map(|id| state.tasks.get(id));

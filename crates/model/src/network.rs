@@ -1,7 +1,7 @@
 //! Pure. Overlay networks: one host's configuration, and the document with all members.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
@@ -144,6 +144,13 @@ pub struct NetworkHost {
     /// The keys for sending to this host, preferred one first. Set only for encrypted networks.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub keys: Vec<TunnelKey>,
+    /// As in [`crate::NodeDescription`]. Set only for encrypted networks whose hosts all have [`crate::node::PROTOCOL_0_4`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub behind_nat: bool,
+    /// As in [`crate::NodeDescription`], under the same conditions.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schema(value_type = Vec<String>)]
+    pub private_addresses: Vec<SocketAddr>,
 }
 
 /// Whether a task receives new connections.

@@ -1,7 +1,7 @@
 //! Pure. One host of the cluster.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
@@ -122,7 +122,7 @@ pub struct NodeDescription {
     /// Labels from the host's own configuration file (`engine.labels.*`).
     #[serde(default)]
     pub engine_labels: BTreeMap<String, String>,
-    /// The underlay MTU in bytes, if known.
+    /// The underlay MTU in bytes, if known: that of its interface, or a smaller one of a path to another host.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mtu: Option<u32>,
     /// The newest version of assignments and log entries that the node's daemon can read. The leader only uses features
@@ -144,6 +144,25 @@ pub struct NodeDescription {
     /// The host is about to stop its containers, for a reboot or power-off.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub shutting_down: bool,
+    /// Controllers cannot connect to the node's address. It opens all connections itself, and they relay those of others.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub behind_nat: bool,
+    /// Where its `stackd` listens on private networks. Hosts of other sites may have the same addresses.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schema(value_type = Vec<String>)]
+    pub private_addresses: Vec<SocketAddr>,
+}
+
+/// Whether an address has no route on the internet: RFC 1918, carrier-grade NAT (RFC 6598), unique local, link-local or loopback.
+#[must_use]
+pub const fn is_private(address: IpAddr) -> bool {
+    match address.to_canonical() {
+        IpAddr::V4(address) => {
+            let is_shared = matches!(address.octets(), [100, 64..=127, ..]);
+            address.is_private() || is_shared || address.is_link_local() || address.is_loopback()
+        }
+        IpAddr::V6(address) => address.is_unique_local() || address.is_unicast_link_local() || address.is_loopback(),
+    }
 }
 
 /// A host's announcement of its keys for encrypted networks.

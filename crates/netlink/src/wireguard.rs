@@ -38,6 +38,7 @@ mod peer {
     pub const PUBLIC_KEY: u16 = 1;
     pub const FLAGS: u16 = 3;
     pub const ENDPOINT: u16 = 4;
+    pub const KEEPALIVE: u16 = 5;
     pub const HANDSHAKE: u16 = 6;
     pub const RECEIVED: u16 = 7;
     pub const SENT: u16 = 8;
@@ -98,8 +99,20 @@ pub struct DeviceChange {
     pub port: Option<u16>,
     /// Peers to remove.
     pub gone: Vec<Key>,
-    /// Peers to add or update, each with its endpoint and its only allowed IP range.
-    pub peers: Vec<(Key, SocketAddr, IpNet)>,
+    /// Peers to add or update.
+    pub peers: Vec<PeerChange>,
+}
+
+/// The settings of a peer.
+#[derive(Debug, Clone)]
+pub struct PeerChange {
+    pub public_key: Key,
+    /// `None` keeps the present one.
+    pub endpoint: Option<SocketAddr>,
+    /// Seconds; 0 is off.
+    pub keepalive: u16,
+    /// Its only allowed IP range.
+    pub allowed: IpNet,
 }
 
 impl Drop for DeviceChange {
@@ -217,12 +230,13 @@ impl Wireguard {
             self.socket.request(&request().nest(device::PEERS, |peers| some.iter().fold(peers, gone)))?;
         }
         for some in change.peers.chunks(PEERS_PER_MESSAGE) {
-            let set = |peers: Message, (key, endpoint, net): &(Key, SocketAddr, IpNet)| {
+            let set = |peers: Message, change: &PeerChange| {
                 peers.nest(0, |peer| {
-                    peer.with(peer::PUBLIC_KEY, key)
+                    peer.with(peer::PUBLIC_KEY, change.public_key)
                         .with(peer::FLAGS, peer::REPLACE_ADDRESSES.to_ne_bytes())
-                        .with(peer::ENDPOINT, socket_address(*endpoint))
-                        .nest(peer::ADDRESSES, |all| all.nest(0, |one| with_allowed_ip(one, *net)))
+                        .with_some(peer::ENDPOINT, change.endpoint.map(socket_address))
+                        .with(peer::KEEPALIVE, change.keepalive.to_ne_bytes())
+                        .nest(peer::ADDRESSES, |all| all.nest(0, |one| with_allowed_ip(one, change.allowed)))
                 })
             };
             self.socket.request(&request().nest(device::PEERS, |peers| some.iter().fold(peers, set)))?;

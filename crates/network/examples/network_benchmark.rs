@@ -162,10 +162,10 @@ fn encrypt(cluster: &Cluster, program: PathBuf, directory: &std::path::Path) -> 
         let requested = Encryption {
             keys: vec![OwnKey { private_key: keys[usize::from(number - 1)].clone(), slot: Slot::First }],
             mtu: 1440,
-            peers: BTreeSet::from([Peer {
-                public_key: keys[usize::from(other - 1)].public(),
-                endpoint: SocketAddr::new(cluster.underlay(other), config.port),
-            }]),
+            peers: BTreeSet::from([Peer::at(
+                keys[usize::from(other - 1)].public(),
+                SocketAddr::new(cluster.underlay(other), config.port),
+            )]),
         };
         by = format!("{:?}", host.machine.wait(|| tunnels.implementation()).unwrap());
         host.machine.wait(|| tunnels.set(Some(&requested))).unwrap();

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use prometheus_client::registry::Registry;
 use stack_agent::doctor::DoctorContext;
+use stack_agent::network::peers::Peers;
 use stack_agent::reconcile::ledger::Ledger;
 use stack_agent::session::CloneAddress;
 use stack_agent::usage::Usage;
@@ -20,7 +21,6 @@ use stack_controller::http::guard;
 use stack_faults::Backoff;
 use stack_identity::Credentials;
 use stack_model::node::PROTOCOL;
-use stack_network::encryption::Tunnels;
 use stack_planner::State;
 use stack_routing::handle;
 use stack_store::OpenStoreError;
@@ -39,6 +39,8 @@ use crate::switch::Switch;
 
 /// The registry API on the cluster port. Every user passes the guard, and is then checked by repository.
 const REGISTRY: Route = Route { name: "REGISTRY", path: "/v2", ..routes::CALLER };
+/// Stands for the routes between the two ends of a tunnel.
+const TUNNELS: Route = Route { name: "TUNNELS", path: "/internal/tunnel", ..routes::HOST_BLOB };
 const FIRST_PAUSE: Duration = Duration::from_secs(1);
 const MAX_BACKOFF: Duration = Duration::from_secs(15);
 /// A controller that ran this long is restarted immediately after a failure.
@@ -61,7 +63,7 @@ pub struct Served {
     /// The desired and applied state of the overlay networks.
     pub networks: Networks,
     /// The tunnels that carry encrypted networks.
-    pub tunnels: Arc<Tunnels>,
+    pub peers: Peers,
     /// Image exchange between hosts.
     pub loaded: Loaded,
     /// Image builds on this host.
@@ -104,7 +106,7 @@ impl Daemon {
             cluster_id: served.credentials.identity().cluster_id.clone(),
             backup_failure: self.backup_failure.subscribe(),
             state_directory: self.configuration.state_directory.clone(),
-            tunnels: Arc::clone(&served.tunnels),
+            peers: served.peers.clone(),
             clone_address: served.clone_address.clone(),
         };
         let images = controller.map(|controller| ClusterImages {
@@ -122,6 +124,8 @@ impl Daemon {
         ]);
         let own = own.with_state(Arc::clone(self)).merge(crate::ingress::routes(served.ingress.clone()));
         router = router.merge(guard::protect(own, routes::HOST_LEAVE, service.clone()));
+        let tunnels = served.peers.router().layer(axum::middleware::map_request(sharing::attach_peer_identity));
+        router = router.merge(guard::protect(tunnels, TUNNELS, service.clone()));
         let networks = served.networks.clone();
         let engine = self.engine.clone();
         let Served { loaded, builds, usage, relative, saver, .. } = served;

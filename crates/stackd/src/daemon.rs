@@ -15,6 +15,8 @@ use axum::Router;
 use prometheus_client::registry::Registry;
 use stack_agent::ingress::Ingress;
 use stack_agent::network::encryption::KeyRing;
+use stack_agent::network::paths::PathMtu;
+use stack_agent::network::peers::Peers;
 use stack_agent::network::standalone::StandaloneContainers;
 use stack_agent::reconcile::ledger::{Ledger, LedgerError, SharedLedger};
 use stack_agent::reconcile::metrics::AgentMetrics;
@@ -54,6 +56,7 @@ use crate::drain::Drain;
 use crate::listen_address;
 use crate::member_tasks::MemberTasks;
 use crate::membership;
+use crate::nat;
 use crate::registration::Registration;
 use crate::registry::ClusterCatalogue;
 use crate::sharing;
@@ -75,6 +78,8 @@ pub enum Ending {
 
 /// The Docker API socket in the run directory.
 const DOCKER_SOCKET: &str = "docker.sock";
+/// The smallest MTU of a path to another host, in the run directory.
+const PATH_MTU: &str = "path-mtu";
 /// The read-only Docker API socket.
 const READ_ONLY_SOCKET: &str = "docker-read-only.sock";
 
@@ -396,6 +401,13 @@ impl Daemon {
         self.begin_as(identity, incarnation, listener).await
     }
 
+    /// A handle that changes nothing until it is used.
+    pub fn tunnels(&self) -> Result<Tunnels, Failure> {
+        let directory = self.configuration.run_directory.join("tunnels");
+        Tunnels::open(self.configuration.tunnels.clone(), &OverlayConfig::default().prefix, directory)
+            .map_err(|error| format!("cannot open the host's network namespace: {error}").into())
+    }
+
     /// Binds the cluster port, so that connections queue instead of being refused.
     pub async fn listen(&self) -> Result<TcpListener, Failure> {
         let listen = *self.listen_address.borrow();
@@ -410,7 +422,9 @@ impl Daemon {
         listener: TcpListener,
     ) -> Result<(), Failure> {
         let node = identity.node;
-        let credentials = Arc::new(Credentials::open(identity.clone(), &self.configuration.state_directory)?);
+        let hairpin = nat::hairpin(incarnation.address, *self.listen_address.borrow());
+        let credentials = Credentials::open(identity.clone(), &self.configuration.state_directory)?;
+        let credentials = Arc::new(credentials.with_hairpin(hairpin));
         let mut registry = Registry::default();
         self.engine.register_metrics(&mut registry);
         if self.configuration.backups.is_some() {
@@ -430,13 +444,7 @@ impl Daemon {
             opened => opened?,
         };
         let networks = Networks::new(ledger.networks().clone());
-        let tunnels = Tunnels::open(
-            self.configuration.tunnels.clone(),
-            &OverlayConfig::default().prefix,
-            self.configuration.run_directory.join("tunnels"),
-        )
-        .map(Arc::new)
-        .map_err(|error| format!("cannot open the host's network namespace: {error}"))?;
+        let peers = Peers::new(node, self.tunnels()?, Some(sharing::peer_connections(&credentials)?));
         let sharing = Sharing::new(sharing::open_hosts(self.configuration.share_images, &credentials)?)
             .with_volumes(sharing::open_hosts(true, &credentials)?);
         let loaded = Loaded::new(&self.engine, sharing);
@@ -463,7 +471,7 @@ impl Daemon {
             registry: Arc::new(registry),
             credentials: Arc::clone(&credentials),
             networks: networks.clone(),
-            tunnels: Arc::clone(&tunnels),
+            peers: peers.clone(),
             loaded: loaded.clone(),
             builds: Builds::new(&self.builder, loaded.clone()),
             images: images.clone(),
@@ -515,7 +523,7 @@ impl Daemon {
             }
         });
         let start = (incarnation, clone_address, loaded, ingress, usage);
-        self.start_agent(&identity, &credentials, agent_metrics, ledger, networks, tunnels, relative, start).await?;
+        self.start_agent(&identity, &credentials, agent_metrics, ledger, networks, peers, relative, start).await?;
         let directory = self.configuration.state_directory.clone();
         self.member_tasks.spawn(renewal::keep_renewed(Arc::clone(&credentials), directory, self.member_tasks.token()));
         self.member_tasks
@@ -531,7 +539,7 @@ impl Daemon {
         metrics: AgentMetrics,
         ledger: Ledger,
         networks: Networks,
-        tunnels: Arc<Tunnels>,
+        peers: Peers,
         relative: stack_agent::RelativeVolumes,
         (incarnation, clone_address, loaded, ingress, usage): (Life, CloneAddress, Loaded, Ingress, Usage),
     ) -> Result<(), Failure> {
@@ -543,23 +551,28 @@ impl Daemon {
         let (reports, report_receiver) = watch::channel(None);
         let ledger = SharedLedger::new(ledger);
         *self.ledger.lock().await = Some(ledger.clone());
-        let mut description = description::describe(&self.configuration);
-        match self.engine.overlay().routes().await {
-            Ok(routes) => description.routes = routes,
-            Err(error) => tracing::warn!(error = %chain(&error), "could not read the host's routes"),
+        let (address, listen) = (incarnation.address, *self.listen_address.borrow());
+        let description = watch::Sender::new(description::describe(&self.configuration));
+        let path_mtu = PathMtu::open(self.configuration.run_directory.join(PATH_MTU));
+        let network = description::Network {
+            engine: self.engine.clone(),
+            own_prefix: self.configuration.network.prefix.clone(),
+            listen,
+            advertised: address,
+            path_mtu: path_mtu.clone(),
+        };
+        if let Err(error) = network.update(&description).await {
+            tracing::warn!(error = %chain(&error), "could not read the host's routes and MTU");
         }
-        let (found_routes, routes) = watch::channel(description.routes.clone());
-        self.member_tasks.spawn(description::follow_routes(
-            self.engine.clone(),
-            found_routes,
-            self.member_tasks.token(),
-        ));
-        let address = incarnation.address;
-        match self.engine.overlay().mtu_of(address.ip()).await {
-            Ok(mtu) => description.mtu = mtu,
-            Err(error) => tracing::warn!(error = %chain(&error), "could not determine the path MTU between hosts"),
+        self.member_tasks
+            .spawn(self.member_tasks.token().run_until_cancelled_owned(network.follow(description.clone())));
+        if identity.raft_id.is_none() {
+            description.send_modify(|description| description.behind_nat = identity.behind_nat);
+            let directory = self.configuration.state_directory.clone();
+            let nat = nat::follow(Arc::clone(credentials), directory, (address, listen), description.clone());
+            self.member_tasks.spawn(self.member_tasks.token().run_until_cancelled_owned(nat));
         }
-        let able = tunnels.implementation().await;
+        let able = peers.tunnels().implementation().await;
         match &able {
             Ok(by) => tracing::info!(?by, "this host supports encrypted networks"),
             Err(unable) => tracing::warn!("this host does not support encrypted networks: {unable}"),
@@ -574,9 +587,9 @@ impl Daemon {
         self.member_tasks.spawn(relative.clone().run(Arc::clone(&wake), self.member_tasks.token()));
         let host = EngineHost::new(
             relative,
-            tunnels,
+            peers.clone(),
             node,
-            description.hostname.clone(),
+            description.borrow().hostname.clone(),
             networks.clone(),
             files.clone(),
             address.ip(),
@@ -617,12 +630,11 @@ impl Daemon {
         let config = SessionConfig {
             node,
             address,
-            description,
-            routes,
+            description: description.subscribe(),
             controllers,
             connect: Arc::new(move |address: SocketAddr| {
                 let identity = connecting.identity().client_identity();
-                Client::new(Endpoint::Controllers(vec![address]), Some(&identity))
+                Client::new(Endpoint::Controllers(vec![connecting.dial(address)]), Some(&identity))
             }),
             keep_controllers: Arc::new(move |controllers: &[SocketAddr]| {
                 let controllers = controllers.to_vec();
@@ -651,7 +663,9 @@ impl Daemon {
         );
         let session = Arc::new(session);
         let (broken_paths, paths) = watch::channel(None);
-        let probes = stack_agent::network::paths::monitor(node, networks.clone(), broken_paths);
+        let probes = stack_agent::network::paths::monitor(node, networks.clone(), path_mtu, broken_paths);
+        let upkeep = peers.maintain(description.subscribe(), paths.clone());
+        self.member_tasks.spawn(self.member_tasks.token().run_until_cancelled_owned(upkeep));
         self.member_tasks.spawn(self.member_tasks.token().run_until_cancelled_owned(probes));
         self.member_tasks.spawn(ingress.clone().run(node, Arc::clone(&session), networks, self.member_tasks.token()));
         let access = crate::access::follow(

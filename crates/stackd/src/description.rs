@@ -2,7 +2,12 @@
 
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 
+use nix::net::if_::InterfaceFlags;
+use stack_agent::network::paths::PathMtu;
 use stack_model::NodeDescription;
+use stack_model::node::is_private;
+use stack_network::KernelError;
+use tokio::sync::watch;
 
 use crate::configuration::Configuration;
 use crate::listen_address::with_default_port;
@@ -10,16 +15,46 @@ use crate::listen_address::with_default_port;
 /// How soon the controllers learn of a new route, such as that of a bridge network.
 const ROUTES_INTERVAL: std::time::Duration = std::time::Duration::from_secs(2);
 
-/// Publishes the host's routes until `stop`, so that no overlay network gets a subnet that overlaps one.
-pub async fn follow_routes(
-    engine: stack_engine::Engine,
-    routes: tokio::sync::watch::Sender<Vec<ipnet::IpNet>>,
-    stop: tokio_util::sync::CancellationToken,
-) {
-    while stop.run_until_cancelled(tokio::time::sleep(ROUTES_INTERVAL)).await.is_some() {
-        // The start of the daemon has reported an error already.
-        let Ok(found) = engine.overlay().routes().await else { continue };
-        routes.send_if_modified(|known| std::mem::replace(known, found) != *known);
+/// More private addresses of a host are not tried.
+const MAX_PRIVATE_ADDRESSES: usize = 4;
+
+/// The parts of the description that change with the host's network.
+pub struct Network {
+    pub engine: stack_engine::Engine,
+    pub own_prefix: String,
+    pub listen: SocketAddr,
+    pub advertised: SocketAddr,
+    pub path_mtu: PathMtu,
+}
+
+impl Network {
+    /// Keeps the description current, so that no overlay network gets a subnet that overlaps a route. Never returns.
+    pub async fn follow(self, description: watch::Sender<NodeDescription>) {
+        let mut lowered = self.path_mtu.changes();
+        loop {
+            let _ = tokio::time::timeout(ROUTES_INTERVAL, lowered.changed()).await;
+            // The start of the daemon has reported an error already.
+            let _ = self.update(&description).await;
+        }
+    }
+
+    pub async fn update(&self, description: &watch::Sender<NodeDescription>) -> Result<(), KernelError> {
+        let routes = self.engine.overlay().routes().await?;
+        // An interface that is down for a moment must not change the MTU of all networks.
+        let mtu = self.engine.overlay().mtu_of(self.advertised.ip()).await?.or(description.borrow().mtu);
+        let mtu = mtu.into_iter().chain(*self.path_mtu.changes().borrow()).min();
+        let is_served = |address: &IpAddr| self.listen.ip().is_unspecified() || self.listen.ip() == *address;
+        // A VPN may itself run through the cluster, and has a smaller MTU.
+        let addresses = own_addresses(&self.own_prefix).filter(|(_, is_vpn)| !is_vpn).map(|(address, _)| address);
+        let private =
+            addresses.filter(|address| is_private(*address) && is_served(address)).take(MAX_PRIVATE_ADDRESSES);
+        let private: Vec<_> = private.map(|address| SocketAddr::new(address, self.listen.port())).collect();
+        description.send_if_modified(|known| {
+            let is_changed = (&known.routes, known.mtu, &known.private_addresses) != (&routes, mtu, &private);
+            (known.routes, known.mtu, known.private_addresses) = (routes, mtu, private);
+            is_changed
+        });
+        Ok(())
     }
 }
 
@@ -52,6 +87,8 @@ pub fn describe(configuration: &Configuration) -> NodeDescription {
         registry_names: crate::registry::certificate_names(&configuration.registry_server),
         encryption: None,
         shutting_down: false,
+        behind_nat: false,
+        private_addresses: Vec::new(),
         capacity: crate::capacity::with_devices(
             configuration.capacity.clone(),
             stack_engine::cdi::read(&configuration.cdi_directories).names(),
@@ -90,13 +127,22 @@ pub fn advertised(configuration: &Configuration, listen: SocketAddr, asked: Opti
 
 /// The host's address, if it has exactly one. Container bridges are ignored.
 fn only_address(own_prefix: &str) -> Option<IpAddr> {
-    let mut addresses = nix::ifaddrs::getifaddrs()
-        .ok()?
-        .filter(|entry| entry.flags.contains(nix::net::if_::InterfaceFlags::IFF_UP))
-        .filter(|entry| ![own_prefix, "docker", "br-"].iter().any(|prefix| entry.interface_name.starts_with(prefix)))
-        .filter_map(|entry| Some(entry.address?.as_sockaddr_in()?.ip()))
-        .filter(|address| !address.is_loopback() && !address.is_link_local());
-    addresses.next().filter(|_| addresses.next().is_none()).map(IpAddr::V4)
+    let mut addresses = own_addresses(own_prefix).map(|(address, _)| address);
+    addresses.next().filter(|_| addresses.next().is_none())
+}
+
+/// The host's IPv4 addresses outside of container bridges, and whether their link is point-to-point.
+fn own_addresses(own_prefix: &str) -> impl Iterator<Item = (IpAddr, bool)> {
+    let is_container_bridge =
+        move |name: &str| [own_prefix, "stack", "docker", "br-"].iter().any(|prefix| name.starts_with(prefix));
+    let entries = nix::ifaddrs::getifaddrs().into_iter().flatten();
+    entries
+        .filter(move |entry| {
+            entry.flags.contains(InterfaceFlags::IFF_UP) && !is_container_bridge(&entry.interface_name)
+        })
+        .filter_map(|entry| Some((entry.address?.as_sockaddr_in()?.ip(), entry.flags)))
+        .filter(|(address, _)| !address.is_loopback() && !address.is_link_local())
+        .map(|(address, flags)| (address.into(), flags.contains(InterfaceFlags::IFF_POINTOPOINT)))
 }
 
 fn default_route_source() -> Option<IpAddr> {
@@ -111,4 +157,9 @@ fn default_route_source() -> Option<IpAddr> {
 /// Whether an address is assigned to this host.
 pub fn is_own(address: IpAddr) -> bool {
     UdpSocket::bind((address, 0)).is_ok()
+}
+
+/// Whether an address may be that of a 1:1 NAT in front of this host.
+pub fn may_be_translated(address: IpAddr) -> bool {
+    !is_private(address) && !is_own(address) && default_route_source().is_some_and(is_private)
 }

@@ -20,6 +20,7 @@ mod member_tasks;
 mod membership;
 mod memory;
 mod metrics;
+mod nat;
 mod recovery;
 mod registration;
 mod registry;

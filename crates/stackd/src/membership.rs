@@ -16,7 +16,7 @@ use stack_controller::controller::{BootstrapError, FirstHost, JoinClusterError, 
 use stack_controller::recovery::join_again;
 use stack_controller::service::Failure;
 use stack_identity::join::{JoinError, JoinTarget};
-use stack_identity::{NodeIdentity, Peer};
+use stack_identity::{NodeIdentity, Peer, nat};
 use stack_routing::handle;
 use tokio::net::TcpListener;
 
@@ -135,6 +135,12 @@ fn addresses(
     Ok((bound, advertised))
 }
 
+/// Whether nobody has chosen an address for this host.
+fn has_default_address(daemon: &Daemon, listen: Option<SocketAddr>, advertise: Option<SocketAddr>) -> bool {
+    let configuration = &daemon.configuration;
+    advertise.or(configuration.advertise).is_none() && listen.unwrap_or(configuration.listen).ip().is_unspecified()
+}
+
 /// Binds the listener. Called before the identity is written, so that a port conflict leaves the host outside the
 /// cluster.
 async fn bind(daemon: &Daemon, listen: SocketAddr) -> Result<TcpListener, Failure> {
@@ -156,7 +162,7 @@ pub async fn bind_first(
     advertise: Option<SocketAddr>,
 ) -> Result<(SocketAddr, TcpListener), Failure> {
     let (listen, address) = addresses(daemon, listen, advertise)?;
-    if !description::is_own(address.ip()) {
+    if !description::is_own(address.ip()) && !description::may_be_translated(address.ip()) {
         return Err(Failure::new(ErrorCode::BadRequest, format!("{} is not an address of this host", address.ip())));
     }
     Ok((address, bind(daemon, listen).await?))
@@ -172,12 +178,25 @@ pub async fn init(daemon: &Arc<Daemon>, request: InitRequest) -> Result<MemberVi
     if let Some(pools) = &request.address_pools {
         pools.check().map_err(|error| Failure::new(ErrorCode::BadRequest, error.to_string()))?;
     }
-    let (address, listener) = bind_first(daemon, request.listen, request.advertise).await?;
+    if request.encrypt_networks && request.no_encrypt_networks {
+        return Err(Failure::new(
+            ErrorCode::BadRequest,
+            "`encrypt_networks` and `no_encrypt_networks` exclude each other",
+        ));
+    }
+    let tunnels = daemon.tunnels().map_err(|error| Failure::new(ErrorCode::Internal, error.to_string()))?;
+    // Otherwise this host could run no task.
+    let by_default = !request.no_encrypt_networks && tunnels.implementation().await.is_ok();
+    let public = request.reached_at.filter(|address| {
+        has_default_address(daemon, request.listen, request.advertise) && description::may_be_translated(*address)
+    });
+    let advertise = request.advertise.or(public.map(|address| SocketAddr::new(address, 0)));
+    let (address, listener) = bind_first(daemon, request.listen, advertise).await?;
     let description = description::describe(&daemon.configuration);
     let host = FirstHost {
         address,
         description,
-        encrypts_networks: request.encrypt_networks,
+        encrypts_networks: request.encrypt_networks || by_default,
         address_pools: request.address_pools,
     };
     let identity = bootstrap(&daemon.configuration.state_directory, host, &daemon.tuning())
@@ -209,7 +228,7 @@ pub async fn join(daemon: &Arc<Daemon>, request: JoinClusterRequest) -> Result<M
     let present = Some(*daemon.listen_address.borrow()).filter(|present| *present != daemon.configuration.listen);
     let (listen, address) =
         addresses(daemon, if previous.is_some() { present } else { request.listen }, request.advertise)?;
-    let target = JoinTarget {
+    let mut target = JoinTarget {
         token: request.token,
         controllers: request.controllers,
         address,
@@ -231,7 +250,14 @@ pub async fn join(daemon: &Arc<Daemon>, request: JoinClusterRequest) -> Result<M
         }
     }
     let listener = bind(daemon, listen).await?;
-    let identity = join_cluster(directory, &target).await.map_err(join_failure)?;
+    let is_default = has_default_address(daemon, request.listen, request.advertise);
+    let found = nat::discover(&target, &listener, is_default).await.map_err(|error| join_failure(error.into()))?;
+    target.address = found.address;
+    let mut identity = join_cluster(directory, &target).await.map_err(join_failure)?;
+    if found.behind_nat {
+        identity.behind_nat = true;
+        identity.save(directory).map_err(|error| join_failure(error.into()))?;
+    }
     let view = member_view(&identity);
     daemon
         .become_member(identity, listener)

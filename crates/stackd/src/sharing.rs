@@ -2,20 +2,36 @@
 
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::extract::Request;
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _};
 use stack_agent::images::sharing::{Asker, OpenHost};
+use stack_agent::network::peers::Connections;
 use stack_identity::mesh::Mesh;
 use stack_identity::{Credentials, CredentialsError, Peer};
 
+/// The silence after which a relayed tunnel connects again.
+const DATAGRAM_TIMEOUT: Duration = Duration::from_secs(4);
+
 /// The client for other hosts' images. `None` if sharing is disabled.
 pub fn open_hosts(is_on: bool, credentials: &Credentials) -> Result<Option<OpenHost>, CredentialsError> {
-    if !is_on {
-        return Ok(None);
-    }
-    let mesh = Mesh::new(credentials)?;
-    let open: OpenHost = Arc::new(move |host, path, body| {
+    is_on.then(|| Mesh::new(credentials).map(streams)).transpose()
+}
+
+/// Connections of their own, so that datagrams do not wait behind an image.
+pub fn peer_connections(credentials: &Credentials) -> Result<Connections, CredentialsError> {
+    let mesh = Mesh::with_stream_timeout(credentials, DATAGRAM_TIMEOUT)?;
+    let open = streams(mesh.clone());
+    let is_at = Arc::new(move |host| {
+        let mesh = mesh.clone();
+        async move { mesh.is_reachable(host).await }.boxed()
+    });
+    Ok(Connections { open, is_at })
+}
+
+fn streams(mesh: Mesh) -> OpenHost {
+    Arc::new(move |host, path, body| {
         let mesh = mesh.clone();
         async move {
             let (method, body) = match body {
@@ -32,8 +48,7 @@ pub fn open_hosts(is_on: bool, credentials: &Credentials) -> Result<Option<OpenH
             Ok(response.bytes_stream().map_err(io::Error::other).boxed())
         }
         .boxed()
-    });
-    Ok(Some(open))
+    })
 }
 
 /// Attaches the requesting node's identity to the request.

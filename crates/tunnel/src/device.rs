@@ -1,11 +1,11 @@
 //! The tunnel and its control connection.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
 
+use gotatun::device::configure::PeerMut;
 use gotatun::device::{Device, DeviceBuilder, Peer};
-use gotatun::udp::socket::UdpSocketFactory;
 use gotatun::x25519;
 use stack_tunnel::PublicKey;
 use stack_tunnel::protocol::{MAX_LINE, PeerState, Request, Response, Settings, State};
@@ -14,9 +14,7 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::watch;
 
 use crate::tun::Tun;
-
-/// Send and receive buffer size of the UDP socket, in bytes. Sized for simultaneous bursts from several hosts.
-const BUFFER: usize = 4 * 1024 * 1024;
+use crate::udp;
 
 /// Serves control connections one at a time, until a stop request arrives.
 ///
@@ -44,7 +42,7 @@ pub async fn serve(listener: UnixListener, tun: Tun, mtu: watch::Sender<u16>) ->
 }
 
 /// A WireGuard device between the host's UDP sockets and the TUN device.
-type WireGuard = Device<(UdpSocketFactory, Tun, Tun)>;
+type WireGuard = Device<(udp::Factory, Tun, Tun)>;
 
 struct Tunnel {
     tun: Tun,
@@ -93,9 +91,7 @@ impl Tunnel {
                 return Ok(());
             }
             let device = DeviceBuilder::new()
-                .with_default_udp()
-                .udp_recv_buffer_size(BUFFER)
-                .udp_send_buffer_size(BUFFER)
+                .with_udp(udp::Factory)
                 .with_ip(self.tun.clone())
                 .with_private_key(x25519::StaticSecret::from(*settings.private_key.as_bytes()))
                 .with_listen_port(settings.port)
@@ -109,16 +105,33 @@ impl Tunnel {
         if present.private_key != settings.private_key || present.port != settings.port {
             return Err("an interface's key and port cannot be changed".to_owned());
         }
-        let had: BTreeMap<PublicKey, _> = present.peers.iter().map(|peer| (peer.public_key, peer.endpoint)).collect();
-        let has: BTreeMap<PublicKey, _> = settings.peers.iter().map(|peer| (peer.public_key, peer.endpoint)).collect();
+        let had: BTreeMap<PublicKey, _> = present.peers.iter().map(|peer| (peer.public_key, peer)).collect();
+        let has: BTreeSet<PublicKey> = settings.peers.iter().map(|peer| peer.public_key).collect();
+        let seen = device.peers().await.into_iter().map(|seen| (seen.peer.public_key.to_bytes(), seen.peer.endpoint));
+        let seen: BTreeMap<_, _> = seen.collect();
         let changed = device
             .write(async |device| {
-                for key in had.keys().filter(|key| !has.contains_key(key)) {
+                for key in had.keys().filter(|key| !has.contains(key)) {
                     device.remove_peer(&x25519::PublicKey::from(*key.as_bytes())).await;
                 }
-                // Skip unchanged peers: their last seen endpoint may be better than the configured one.
-                for new in settings.peers.iter().filter(|new| had.get(&new.public_key) != Some(&new.endpoint)) {
-                    device.add_or_update_peer(peer(new)).await;
+                for new in &settings.peers {
+                    let Some(&before) = had.get(&new.public_key) else {
+                        device.add_peer(peer(new));
+                        continue;
+                    };
+                    let key = *new.public_key.as_bytes();
+                    let endpoint = new.new_endpoint(Some(before), seen.get(&key).copied().flatten());
+                    let change = |peer: &mut PeerMut| {
+                        if endpoint.is_some() {
+                            peer.set_endpoint(endpoint);
+                        }
+                        if new.keepalive != before.keepalive {
+                            peer.set_keepalive(new.keepalive);
+                        }
+                    };
+                    if endpoint.is_some() || new.keepalive != before.keepalive {
+                        device.modify_peer(&x25519::PublicKey::from(key), change).await;
+                    }
                 }
             })
             .await;
@@ -148,7 +161,7 @@ impl Tunnel {
 
 fn peer(peer: &stack_tunnel::protocol::Peer) -> Peer {
     let address = IpAddr::V6(peer.public_key.address());
-    Peer::new(x25519::PublicKey::from(*peer.public_key.as_bytes()))
-        .with_endpoint(peer.endpoint)
-        .with_allowed_ip(address.into())
+    let mut made = Peer::new(x25519::PublicKey::from(*peer.public_key.as_bytes())).with_allowed_ip(address.into());
+    (made.endpoint, made.keepalive) = (peer.endpoint, peer.keepalive);
+    made
 }

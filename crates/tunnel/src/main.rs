@@ -4,7 +4,9 @@
 //! receives its key and peers. It exits on request, or when its interface is deleted.
 
 mod device;
+mod segments;
 mod tun;
+mod udp;
 
 use std::io::Write;
 use std::os::fd::{AsFd, OwnedFd};
@@ -40,10 +42,13 @@ fn main() -> ExitCode {
 
 fn run(interface: &str) -> Outcome {
     let filter = EnvFilter::try_from_env("STACK_LOG").unwrap_or_else(|_| EnvFilter::new("warn"));
+    // It logs an error for each packet to a peer behind NAT that has not called yet.
+    let filter = filter.add_directive("gotatun::device=off".parse()?);
     tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).with_ansi(false).init();
     let listener = UnixListener::from(take_standard_input()?);
     listener.set_nonblocking(true)?;
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
+    // With more threads, waking them costs more than they gain.
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
         let (mtu, mtu_heard) = watch::channel(MTU);
         let tun = tun::Tun::make(interface, mtu_heard)?;

@@ -40,8 +40,30 @@ pub struct Settings {
 #[serde(deny_unknown_fields)]
 pub struct Peer {
     pub public_key: PublicKey,
-    /// The address that the peer listens on.
-    pub endpoint: SocketAddr,
+    /// The address that the peer listens on. Without one, it is learnt from the peer's packets.
+    pub endpoint: Option<SocketAddr>,
+    /// Return to `endpoint` at each request, even if the peer's packets come from elsewhere.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub pinned: bool,
+    /// Seconds between keepalives, which keep a NAT mapping open.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub keepalive: Option<u16>,
+}
+
+impl Peer {
+    /// A peer that listens at `endpoint`, and may move.
+    #[must_use]
+    pub const fn at(public_key: PublicKey, endpoint: SocketAddr) -> Self {
+        Self { public_key, endpoint: Some(endpoint), pinned: false, keepalive: None }
+    }
+
+    /// The endpoint to set, if any. `before` is the last configuration of this peer, and `seen` its present endpoint. One that
+    /// WireGuard has learnt is newer than a configured one that has not changed.
+    #[must_use]
+    pub fn new_endpoint(&self, before: Option<&Self>, seen: Option<SocketAddr>) -> Option<SocketAddr> {
+        let is_configured = before.is_some_and(|before| before.endpoint == self.endpoint);
+        self.endpoint.filter(|endpoint| seen != Some(*endpoint) && (self.pinned || !is_configured || seen.is_none()))
+    }
 }
 
 /// A response from the tunnel process.
@@ -81,4 +103,28 @@ pub struct PeerState {
     pub received: u64,
     /// Bytes sent to the peer.
     pub sent: u64,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_learnt_endpoint_gives_way_only_to_a_new_or_pinned_one() {
+        let [old, new, learnt] = [1, 2, 3].map(|last| SocketAddr::from(([192, 0, 2, last], 4794)));
+        let before = Peer::at(PrivateKey::generate().public(), old);
+        let after = |peer: Peer| peer.new_endpoint(Some(&before), Some(learnt));
+        assert_eq!(after(before.clone()), None);
+        assert_eq!(after(Peer { keepalive: Some(3), ..before.clone() }), None);
+        assert_eq!(after(Peer { endpoint: None, ..before.clone() }), None);
+        assert_eq!(after(Peer { endpoint: Some(new), ..before.clone() }), Some(new));
+        assert_eq!(after(Peer { pinned: true, ..before.clone() }), Some(old));
+    }
+
+    #[test]
+    fn a_peer_without_nat_is_sent_as_the_tunnel_of_an_earlier_release_reads_it() {
+        let peer = Peer::at(PrivateKey::generate().public(), ([192, 0, 2, 1], 4794).into());
+        let expected = serde_json::json!({"public_key": peer.public_key, "endpoint": "192.0.2.1:4794"});
+        assert_eq!(serde_json::to_value(&peer).unwrap(), expected);
+    }
 }

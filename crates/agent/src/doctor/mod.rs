@@ -11,7 +11,6 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
@@ -22,9 +21,10 @@ use stack_api::error::full_text;
 use stack_api::examination::{ExamineRequest, Finding, Heard, HostExamination, Reached, Verdict};
 use stack_engine::Engine;
 use stack_model::NodeId;
-use stack_network::encryption::{Implementation, PeerState, Slot, Tunnels, Unable};
+use stack_network::encryption::{Implementation, PeerState, Slot, Unable};
 use stack_network::overlay::{DEFAULT_PORT, OVERHEAD_IPV4, OVERHEAD_IPV6, PROBE_MAGIC};
 
+use crate::network::peers::Peers;
 use crate::reconcile::networks::HostNetworks;
 use crate::reconcile::now;
 use crate::session::CloneAddress;
@@ -55,7 +55,7 @@ pub struct DoctorContext {
     /// The engine's state directory.
     pub state_directory: PathBuf,
     /// The tunnels of encrypted networks.
-    pub tunnels: Arc<Tunnels>,
+    pub peers: Peers,
     /// A clone: another host with this host's identity.
     pub clone_address: CloneAddress,
 }
@@ -71,9 +71,13 @@ pub async fn examine(
     let is_controller = own.is_some_and(|own| own.is_controller);
     let others: Vec<_> = request.hosts.iter().filter(|host| host.node != context.node).cloned().collect();
     let (node, nonce) = (context.node, request.nonce);
-    let addresses: Vec<IpAddr> = others.iter().map(|host| host.address.ip()).collect();
-    let probing = stack_spawn::spawn_blocking(move || probe(node, nonce, &addresses));
-    let connecting = join_all(others.iter().filter(|host| is_controller || host.is_controller).map(async |host| {
+    let reachable = || others.iter().filter(|host| !host.behind_nat);
+    let data_port = own.and_then(|own| own.tunnel_port).unwrap_or(DEFAULT_PORT);
+    let addresses: Vec<SocketAddr> =
+        reachable().map(|host| SocketAddr::new(host.address.ip(), host.tunnel_port.unwrap_or(DEFAULT_PORT))).collect();
+    let families = others.iter().map(|host| host.address.is_ipv6()).collect();
+    let probing = stack_spawn::spawn_blocking(move || probe(node, nonce, &addresses, (families, data_port)));
+    let connecting = join_all(reachable().filter(|host| is_controller || host.is_controller).map(async |host| {
         let failure = match tokio::time::timeout(CONNECT, tokio::net::TcpStream::connect(host.address)).await {
             Ok(Ok(_connected)) => None,
             Ok(Err(error)) => Some(error.to_string()),
@@ -105,7 +109,9 @@ pub async fn examine(
         )
     }));
     findings.extend(check_engine(engine));
-    findings.extend(check_tunnels(context.tunnels.implementation().await, &context.tunnels.peers()));
+    let tunnels = context.peers.tunnels();
+    findings.extend(check_tunnels(tunnels.implementation().await, &tunnels.peers()));
+    findings.extend(context.peers.findings());
     let received = match probed.map_err(io::Error::other).and_then(|probed| probed) {
         Ok(received) => received,
         Err(error) => {
@@ -115,20 +121,16 @@ pub async fn examine(
         }
     };
     let overhead = if own.is_some_and(|own| own.address.is_ipv6()) { OVERHEAD_IPV6 } else { OVERHEAD_IPV4 };
-    HostExamination {
-        clock_milliseconds: now().0,
-        findings,
-        reached,
-        heard: received,
-        data_port: DEFAULT_PORT,
-        overhead,
-    }
+    HostExamination { clock_milliseconds: now().0, findings, reached, heard: received, data_port, overhead }
 }
 
-/// Sends probes to all these hosts, and returns the probes received from them.
-fn probe(own: NodeId, nonce: u64, others: &[IpAddr]) -> io::Result<Vec<Heard>> {
-    // Open one listener per address family that the other hosts use.
-    let families: BTreeSet<bool> = others.iter().map(IpAddr::is_ipv6).collect();
+/// Sends probes to all these hosts, and returns the probes received at `port`, over IPv6 or not.
+fn probe(
+    own: NodeId,
+    nonce: u64,
+    others: &[SocketAddr],
+    (families, port): (BTreeSet<bool>, u16),
+) -> io::Result<Vec<Heard>> {
     let mut listeners = Vec::new();
     for is_ipv6 in families {
         listeners.push((is_ipv6, listener(is_ipv6)?));
@@ -138,7 +140,7 @@ fn probe(own: NodeId, nonce: u64, others: &[IpAddr]) -> io::Result<Vec<Heard>> {
     std::thread::scope(|scope| {
         let listening: Vec<_> = listeners
             .iter()
-            .map(|(is_ipv6, listener)| scope.spawn(move || listen(listener, *is_ipv6, nonce, until)))
+            .map(|(is_ipv6, listener)| scope.spawn(move || listen(listener, *is_ipv6, (port, nonce), until)))
             .collect();
         std::thread::sleep(START_DELAY);
         for _round in 0..ROUNDS {
@@ -173,7 +175,7 @@ fn listener(is_ipv6: bool) -> io::Result<OwnedFd> {
     Ok(socket)
 }
 
-fn listen(socket: &OwnedFd, is_ipv6: bool, nonce: u64, until: Instant) -> io::Result<Vec<Heard>> {
+fn listen(socket: &OwnedFd, is_ipv6: bool, run: (u16, u64), until: Instant) -> io::Result<Vec<Heard>> {
     let mut received: Vec<Heard> = Vec::new();
     let mut buffer = vec![0; 65_536];
     while Instant::now() < until {
@@ -183,19 +185,19 @@ fn listen(socket: &OwnedFd, is_ipv6: bool, nonce: u64, until: Instant) -> io::Re
             Err(error) => return Err(error.into()),
         };
         let packet = buffer.get(..length).unwrap_or_default();
-        received.extend(read(packet, is_ipv6, nonce));
+        received.extend(read(packet, is_ipv6, run));
     }
     Ok(received)
 }
 
 /// Parses a packet if it is a probe of this run. An IPv4 raw socket includes the IP header; an IPv6 one does not.
-fn read(packet: &[u8], is_ipv6: bool, nonce: u64) -> Option<Heard> {
+fn read(packet: &[u8], is_ipv6: bool, (own_port, nonce): (u16, u64)) -> Option<Heard> {
     let (header, whole) =
         if is_ipv6 { (0, packet.len() + 40) } else { (usize::from(packet.first()? & 0x0F) * 4, packet.len()) };
     let udp = packet.get(header..)?;
     let port = u16::from_be_bytes(*udp.get(2..4)?.first_chunk::<2>()?);
     let body = udp.get(8..)?;
-    let is_ours = port == DEFAULT_PORT
+    let is_ours = port == own_port
         && body.starts_with(PROBE_MAGIC)
         && body.get(8..16)? == nonce.to_be_bytes()
         && body.len() >= PROBE_HEADER;
@@ -210,11 +212,10 @@ fn read(packet: &[u8], is_ipv6: bool, nonce: u64) -> Option<Heard> {
 }
 
 /// Sends one packet of each size, with fragmentation disabled.
-fn send(own: NodeId, nonce: u64, to: IpAddr) -> io::Result<()> {
+fn send(own: NodeId, nonce: u64, to: SocketAddr) -> io::Result<()> {
     let anywhere = if to.is_ipv4() { IpAddr::V4(Ipv4Addr::UNSPECIFIED) } else { IpAddr::V6(Ipv6Addr::UNSPECIFIED) };
     let socket = UdpSocket::bind(SocketAddr::new(anywhere, 0))?;
     disable_fragmentation(&socket, to.is_ipv6())?;
-    let target = SocketAddr::new(to, DEFAULT_PORT);
     let header = UDP_HEADER + if to.is_ipv4() { 20 } else { 40 };
     let packet = |size: u32, largest: u32| {
         let mut packet = Vec::from(PROBE_MAGIC);
@@ -228,7 +229,7 @@ fn send(own: NodeId, nonce: u64, to: IpAddr) -> io::Result<()> {
     let mut largest = 0;
     let mut outcome = Err(io::ErrorKind::InvalidInput.into());
     for size in SIZES.into_iter().rev() {
-        match socket.send_to(&packet(size, largest.max(size)), target) {
+        match socket.send_to(&packet(size, largest.max(size)), to) {
             Ok(_) => {
                 largest = largest.max(size);
                 outcome = Ok(());
@@ -306,8 +307,10 @@ fn check_tunnels(
         .filter_map(|peer| Some(peer.endpoint?.ip()))
         .collect();
     let silent = peers.values().flatten().filter(|peer| peer.sent > 0 && peer.handshake_seconds.is_none());
-    let silent: BTreeSet<SocketAddr> =
-        silent.filter_map(|peer| peer.endpoint).filter(|endpoint| !answered.contains(&endpoint.ip())).collect();
+    let silent: BTreeSet<SocketAddr> = silent
+        .filter_map(|peer| peer.endpoint)
+        .filter(|endpoint| !endpoint.ip().is_loopback() && !answered.contains(&endpoint.ip()))
+        .collect();
     findings.extend(silent.into_iter().map(|endpoint| {
         Finding::of(
             "encryption",
@@ -423,7 +426,9 @@ mod tests {
     #[test]
     fn probes_are_captured_although_the_kernel_owns_the_port() {
         let (node, nonce) = (NodeId::from_bits(7), 0x1234);
-        let received = probe(node, nonce, &[IpAddr::V4(Ipv4Addr::LOCALHOST)]).expect("root");
+        let received =
+            probe(node, nonce, &[(Ipv4Addr::LOCALHOST, DEFAULT_PORT).into()], ([false].into(), DEFAULT_PORT))
+                .expect("root");
         let [one] = &received[..] else { panic!("{received:?}") };
         assert_eq!((one.node, one.largest, one.largest_sent), (node, 9000, 9000));
     }
@@ -439,12 +444,12 @@ mod tests {
         packet.extend(9_u128.to_be_bytes());
         packet.extend(1500_u32.to_be_bytes());
         let node = NodeId::from_bits(9);
-        assert_eq!(read(&packet, false, 5), Some(Heard { node, largest: 64, largest_sent: 1500 }));
-        assert_eq!(read(&packet[20..], true, 5), Some(Heard { node, largest: 84, largest_sent: 1500 }));
-        assert_eq!(read(&packet, false, 6), None);
+        assert_eq!(read(&packet, false, (DEFAULT_PORT, 5)), Some(Heard { node, largest: 64, largest_sent: 1500 }));
+        assert_eq!(read(&packet[20..], true, (DEFAULT_PORT, 5)), Some(Heard { node, largest: 84, largest_sent: 1500 }));
+        assert_eq!(read(&packet, false, (DEFAULT_PORT, 6)), None);
         for length in 0..packet.len() {
             // A truncated packet is either ignored or reports a smaller size.
-            let cut = read(&packet[..length], false, 5);
+            let cut = read(&packet[..length], false, (DEFAULT_PORT, 5));
             assert!(length >= 60 || cut.is_none(), "{length}");
         }
     }

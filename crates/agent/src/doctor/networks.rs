@@ -75,7 +75,9 @@ fn failure(daemon: SocketAddr, peer: Peer, path: &Path, fault: Fault) -> Finding
                     "allow direct traffic between the hosts on the overlay UDP port, without NAT. If that is open and the host \
                      runs 0.3, its input firewall may drop only this probe"
                 }
-                (false, false) => "allow direct traffic between the hosts on the overlay UDP port, without NAT",
+                (false, false) => {
+                    "allow direct traffic between the hosts on the overlay UDP port. Only encrypted networks pass NAT: run `stack cluster encrypt-networks`"
+                }
                 (_, true) => {
                     "allow the UDP ports of WireGuard between the hosts, and the input and output of its interfaces, as with \
                      `nft add rule inet filter input iifname '\"stackw*\"' accept`"

@@ -6,23 +6,23 @@
 //! To prevent replays, WireGuard only accepts a handshake whose timestamp is later than that of the previous handshake
 //! with the same key. If the clock is set back, the key is therefore rotated immediately.
 
+use std::collections::BTreeSet;
 use std::io::{self};
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use serde::{Deserialize, Serialize};
 use stack_api::clock::now;
-use stack_model::{NodeEncryption, NodeId, Timestamp, TunnelKey};
-use stack_network::encryption::{
-    Encryption, OVERHEAD_IPV4, OVERHEAD_IPV6, OwnKey, Peer, PrivateKey, PublicKey, Slot, Unable,
-};
+use stack_model::{NodeEncryption, Timestamp, TunnelKey};
+use stack_network::encryption::{Encryption, OVERHEAD_IPV4, OVERHEAD_IPV6, OwnKey, Peer, PrivateKey, Slot, Unable};
+use stack_network::overlay::{OVERHEAD_IPV6 as VXLAN_OVERHEAD, Overlays};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use crate::network::overlay::Underlay;
-use crate::reconcile::networks::{HostNetworks, Networks};
+use crate::network::overlay::{MIN_IPV6_MTU, Underlay};
+use crate::reconcile::networks::Networks;
 
 /// How often to check whether a key is due for rotation.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -286,22 +286,17 @@ fn save(directory: &Path, keys: &Keys) -> io::Result<()> {
 
 /// Pure. The host's desired tunnels. `None` if it has no encrypted network or no key.
 #[must_use]
-pub fn encryption(node: NodeId, networks: &HostNetworks, underlay: Underlay) -> Option<Encryption> {
-    let encrypted = || networks.assigned.iter().filter(|(_, assigned)| assigned.encrypted);
-    if networks.keys.is_empty() || encrypted().next().is_none() {
-        return None;
-    }
-    let others = encrypted()
-        .filter_map(|(name, _)| networks.whole(name))
-        .flat_map(|(_, document)| document.hosts.iter())
-        .filter(|(host, _)| **host != node);
-    let peers = others.flat_map(|(_, host)| {
-        host.keys.iter().filter_map(|key| {
-            let public_key = key.public_key.parse::<PublicKey>().ok()?;
-            Some(Peer { public_key, endpoint: SocketAddr::new(host.underlay, key.port) })
-        })
-    });
-    Some(Encryption { keys: networks.keys.clone(), mtu: tunnel_mtu(underlay), peers: peers.collect() })
+pub fn encryption(
+    keys: &[OwnKey],
+    overlays: &Overlays,
+    underlay: Underlay,
+    peers: BTreeSet<Peer>,
+) -> Option<Encryption> {
+    let largest = overlays.networks.values().filter(|network| network.encrypted).map(|network| network.mtu).max()?;
+    // WireGuard pads packets to 16 bytes, up to the MTU of its interface. A larger one would let them outgrow the path.
+    let limit = u32::from(tunnel_mtu(underlay)).max(MIN_IPV6_MTU + VXLAN_OVERHEAD);
+    let mtu = u16::try_from((largest + VXLAN_OVERHEAD).clamp(MIN_IPV6_MTU, limit)).unwrap_or(u16::MAX);
+    (!keys.is_empty()).then(|| Encryption { keys: keys.to_vec(), mtu, peers })
 }
 
 /// The MTU of tunnels between hosts, in bytes.
@@ -316,6 +311,8 @@ pub fn tunnel_mtu(underlay: Underlay) -> u16 {
 
 #[cfg(test)]
 mod tests {
+    use stack_network::encryption::PublicKey;
+
     use super::*;
 
     const ROTATION: Rotation = Rotation { after: Duration::from_secs(100), linger: Duration::from_secs(5) };

@@ -4,4 +4,5 @@ pub mod encryption;
 pub mod names;
 pub mod overlay;
 pub mod paths;
+pub mod peers;
 pub mod standalone;

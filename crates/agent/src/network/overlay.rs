@@ -27,6 +27,21 @@ pub struct Underlay {
     pub mtu: u32,
 }
 
+impl Underlay {
+    /// The largest packet of a container that fits into one of the underlay, in bytes.
+    #[must_use]
+    pub fn network_mtu(self, is_encrypted: bool) -> u32 {
+        if is_encrypted {
+            u32::from(tunnel_mtu(self)).saturating_sub(OVERHEAD_IPV6)
+        } else {
+            self.mtu.saturating_sub(if self.address.is_ipv4() { OVERHEAD_IPV4 } else { OVERHEAD_IPV6 })
+        }
+    }
+}
+
+/// RFC 8200.
+pub(crate) const MIN_IPV6_MTU: u32 = 1280;
+
 /// All of the host's networks. One whose document has not arrived yet is included without other members.
 #[must_use]
 pub fn overlays(node: NodeId, networks: &HostNetworks, underlay: Underlay) -> Overlays {
@@ -36,11 +51,9 @@ pub fn overlays(node: NodeId, networks: &HostNetworks, underlay: Underlay) -> Ov
         // Use the largest MTU that every member host can receive.
         let mtus = document.iter().flat_map(|document| document.hosts.values()).filter_map(|host| host.mtu);
         let underlay = Underlay { mtu: mtus.fold(underlay.mtu, u32::min), ..underlay };
-        let fitting = if assigned.encrypted {
-            u32::from(tunnel_mtu(underlay)).saturating_sub(OVERHEAD_IPV6)
-        } else {
-            underlay.mtu.saturating_sub(if underlay.address.is_ipv4() { OVERHEAD_IPV4 } else { OVERHEAD_IPV6 })
-        };
+        // IPv6 does not work below its minimum, so the outer packets are fragmented instead.
+        let least = if assigned.addresses.iter().any(|net| net.addr().is_ipv6()) { MIN_IPV6_MTU } else { 0 };
+        let fitting = underlay.network_mtu(assigned.encrypted).max(least);
         let mut network = OverlayNetwork {
             name: name.clone(),
             vni: assigned.vni,
@@ -273,6 +286,8 @@ mod tests {
             addresses: vec![IpAddr::from([10, 0, 0, last])],
             mtu,
             keys,
+            behind_nat: false,
+            private_addresses: Vec::new(),
         };
         let key = |key: &&PrivateKey| TunnelKey { public_key: key.public().to_string(), port: 4794 };
         let document = NetworkDocument {
@@ -316,6 +331,9 @@ mod tests {
     fn network_mtu_is_the_minimum_of_its_hosts() {
         assert_eq!(network(&told(false, &[])).mtu, 1400 - OVERHEAD_IPV4);
         assert_eq!(network(&told(true, &[])).mtu, 1400 - 60 - OVERHEAD_IPV6);
+        let mut six = told(true, &[]);
+        six.assigned.get_mut("net").expect("it").addresses.push("fd00::1/64".parse().expect("an address"));
+        assert_eq!(overlays(NodeId::from_bits(1), &six, UNDERLAY).networks["net"].mtu, MIN_IPV6_MTU);
         let mut chosen = told(false, &[]);
         chosen.assigned.get_mut("net").expect("it").mtu = Some(1280);
         assert_eq!(network(&chosen).mtu, 1280);

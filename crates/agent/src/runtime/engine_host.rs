@@ -22,7 +22,6 @@ use stack_model::report::Port;
 use stack_model::spec::{Image, PullPolicy};
 use stack_model::{AssignedTask, Health, NodeId, RegistryCredential, TaskId, Timestamp, registry_of};
 use stack_network::dns::Layer;
-use stack_network::encryption::Tunnels;
 use stack_network::overlay::Reconciled;
 use tokio::net::TcpStream;
 use tokio::sync::Notify;
@@ -35,6 +34,7 @@ use crate::labels::{TASK_LABEL, slot_of};
 use crate::network::encryption::encryption;
 use crate::network::names;
 use crate::network::overlay::{self, Underlay};
+use crate::network::peers::Peers;
 use crate::reconcile::host::{
     Host, Observed, ObservedContainer, ObservedState, ObservedVolumes, PortFault, StepFailure,
 };
@@ -83,7 +83,7 @@ const MAX_EXCERPT_BYTES: usize = 300;
 pub struct EngineHost {
     engine: Engine,
     relative: RelativeVolumes,
-    tunnels: Arc<Tunnels>,
+    peers: Peers,
     node: NodeId,
     node_name: String,
     networks: Networks,
@@ -101,7 +101,7 @@ impl EngineHost {
     #[must_use]
     pub fn new(
         relative: RelativeVolumes,
-        tunnels: Arc<Tunnels>,
+        peers: Peers,
         node: NodeId,
         node_name: String,
         networks: Networks,
@@ -112,7 +112,7 @@ impl EngineHost {
         Self {
             engine,
             relative,
-            tunnels,
+            peers,
             node,
             node_name,
             networks,
@@ -471,10 +471,10 @@ impl Host for EngineHost {
         let desired = overlay::overlays(self.node, networks, underlay);
         // Create tunnels before the networks that use them, and remove them afterwards. A failing tunnel does not block
         // other networks.
-        let encryption = encryption(self.node, networks, underlay);
+        let encryption = encryption(&networks.keys, &desired, underlay, self.peers.update(networks));
         let mut tunnels = Ok(());
         if encryption.is_some() {
-            tunnels = self.tunnels.set(encryption.as_ref()).await.map(drop);
+            tunnels = self.peers.tunnels().set(encryption.as_ref()).await.map(drop);
         }
         // Publish the names before containers on the networks can query them.
         self.engine.names().directory().replace(Layer::Cluster, names::names(self.node, networks));
@@ -489,7 +489,7 @@ impl Host for EngineHost {
             Err(error) => return Err(StepFailure::retryable(&error)),
         }
         if encryption.is_none() {
-            tunnels = self.tunnels.set(None).await.map(drop);
+            tunnels = self.peers.tunnels().set(None).await.map(drop);
         }
         tunnels.map_err(|error| StepFailure::retryable(&error))
     }

@@ -93,10 +93,8 @@ pub struct SessionConfig {
     pub node: NodeId,
     /// The address that this node's `stackd` listens on.
     pub address: SocketAddr,
-    /// The description that this node registers with.
-    pub description: NodeDescription,
-    /// The host's present routes, which replace those of the description.
-    pub routes: tokio::sync::watch::Receiver<Vec<ipnet::IpNet>>,
+    /// The description that this node registers with, again after each change.
+    pub description: watch::Receiver<NodeDescription>,
     /// The last known controller addresses.
     pub controllers: Vec<SocketAddr>,
     pub connect: Connect,
@@ -239,12 +237,11 @@ impl Session {
         let mut backoff = BACKOFF;
         let mut rejected_backoff = Backoff::new(INITIAL_BACKOFF, MAX_REJECTED_BACKOFF);
         let mut keys = self.keys.changes();
-        let mut routes = self.config.routes.clone();
+        let mut described = self.config.description.clone();
         let mut reported: Option<Instant> = None;
         loop {
             keys.mark_unchanged();
-            let mut description = self.config.description.clone();
-            description.routes.clone_from(&routes.borrow_and_update());
+            let mut description = described.borrow_and_update().clone();
             description.encryption = Some(self.keys.announced());
             description.shutting_down = self.is_shutting_down();
             let (node, address, incarnation) = (self.config.node, self.config.address, self.incarnation());
@@ -268,7 +265,7 @@ impl Session {
                         () = self.beat(every, request.life.is_none()) => {}
                         // The host's description has changed.
                         _ = keys.changed() => {}
-                        Ok(()) = routes.changed() => {}
+                        Ok(()) = described.changed() => {}
                         () = self.until_shutdown(Shutdown::Requested) => {}
                         () = tokio::time::sleep(CAPACITY_INTERVAL), if !request.description.capacity.is_empty() => {}
                     }

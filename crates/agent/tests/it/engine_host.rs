@@ -82,11 +82,10 @@ async fn conforms(root: PathBuf, cgroup: &str) {
     let address = "127.0.0.1".parse().expect("an address");
     let networks = Networks::new(stack_agent::HostNetworks::default());
     let files = stack_agent::secrets::Files::new(&root.join("run"));
-    let tunnels =
-        Tunnels::open(TunnelsConfig::default(), "stack", files.root().join("tunnels")).expect("tunnels").into();
+    let tunnels = Tunnels::open(TunnelsConfig::default(), "stack", files.root().join("tunnels")).expect("tunnels");
     let host = EngineHost::new(
         stack_agent::RelativeVolumes::new(engine.clone()),
-        tunnels,
+        stack_agent::network::peers::Peers::new(NodeId::from_bits(1), tunnels, None),
         NodeId::from_bits(1),
         "host".to_owned(),
         networks,

@@ -20,9 +20,9 @@ use crate::backups::{BackupTargetRequest, RestoredImagesView, StoredBackupView, 
 use crate::bodies::{
     AuthorizeRequest, CertificateRequest, CertificateResponse, CheckImagesRequest, CreateFileRequest,
     CreateImageTokenRequest, DeployRequest, EncryptionRequest, ImageQuery, ImportQuery, InitRequest,
-    JoinClusterRequest, JoinRequest, JoinResponse, LogQuery, PruneImagesRequest, PullRequest, PutNetworkRequest,
-    RemoveNodeQuery, RestartRequest, ScaleRequest, SetRegistryRequest, SetTrustRequest, StackQuery, StatusQuery,
-    TaskQuery, UpdateNodeRequest,
+    JoinClusterRequest, JoinProbeRequest, JoinProbeResponse, JoinRequest, JoinResponse, LogQuery, PruneImagesRequest,
+    PullRequest, PutNetworkRequest, RemoveNodeQuery, RestartRequest, ScaleRequest, SetRegistryRequest, SetTrustRequest,
+    StackQuery, StatusQuery, TaskQuery, UpdateNodeRequest,
 };
 use crate::builds::{
     AgentAnswer, BuildCacheView, BuildContextView, BuildFilesView, BuildImageRequest, BuildLine, KeptImageView,
@@ -198,6 +198,7 @@ routes! {
         RESTORE = "POST" "/v1/cluster/restore" Local RestoreRequest => MemberView, "Restore a cluster from a backup, with this host as its first node";
         CLUSTER_LEAVE = "POST" "/v1/cluster/leave" Local LeaveRequest => none, "Remove this host from its cluster";
         JOIN = "POST" "/v1/join" Anyone JoinRequest => JoinResponse, "Join the cluster with a token";
+        JOIN_PROBE = "POST" "/v1/join/probe" Anyone JoinProbeRequest => JoinProbeResponse, "Detect NAT in front of a host that is about to join";
         CERTIFICATE = "POST" "/v1/certificate" Renewing CertificateRequest => CertificateResponse, "Renew the node's own certificate";
         OPERATORS = "POST" "/v1/operators" Admin CertificateRequest => CertificateResponse, "Issue a certificate for an operator's context";
         CLUSTER = "GET" "/v1/cluster" SignedIn none => ClusterView, "Inspect the cluster";

@@ -10,6 +10,17 @@ use stack_api::views::TokensView;
 use crate::output::Format;
 use crate::remote::Target;
 
+/// The default of a new cluster's networks.
+#[derive(Debug, Clone, Copy, clap::Args)]
+pub struct Encryption {
+    /// Encrypt overlay networks, even if this host cannot [default: if it can]
+    #[arg(long)]
+    pub encrypt_networks: bool,
+    /// Leave overlay networks unencrypted, for hosts on one trusted network
+    #[arg(long, conflicts_with = "encrypt_networks")]
+    pub no_encrypt_networks: bool,
+}
+
 /// `stack cluster`.
 #[derive(Debug, Subcommand)]
 pub enum ClusterCommand {
@@ -18,9 +29,11 @@ pub enum ClusterCommand {
         /// Address to advertise to other hosts
         #[arg(long, value_name = "ADDRESS:PORT")]
         advertise: Option<SocketAddr>,
-        /// Encrypt overlay networks by default
-        #[arg(long)]
-        encrypt_networks: bool,
+        #[command(flatten)]
+        encryption: Encryption,
+        /// The address by which `cluster create` has reached this host
+        #[arg(long, hide = true, env = "STACK_REACHED_AT")]
+        reached_at: Option<std::net::IpAddr>,
         /// IPv4 pool for the subnets of overlay networks, instead of the default ones; may be repeated
         #[arg(long, value_name = "SUBNET")]
         address_pool: Vec<ipnet::Ipv4Net>,
@@ -42,9 +55,8 @@ pub enum ClusterCommand {
         /// Address to advertise to other hosts
         #[arg(long, value_name = "ADDRESS:PORT")]
         advertise: Option<SocketAddr>,
-        /// Encrypt overlay networks by default
-        #[arg(long)]
-        encrypt_networks: bool,
+        #[command(flatten)]
+        encryption: Encryption,
         /// Directory with the binaries to install [default: the directory of this binary]
         #[arg(long, value_name = "DIRECTORY")]
         from: Option<PathBuf>,

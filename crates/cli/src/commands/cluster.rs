@@ -10,9 +10,10 @@ use stack_api::bodies::{InitRequest, JoinClusterRequest};
 use stack_api::routes;
 use stack_api::views::{ClusterView, LocalView, MemberView, NodeView, TokensView};
 use stack_model::NodeRole;
+use stack_model::node::is_private;
 
 use super::{access, ca, cluster_backup, encrypt_networks};
-use crate::arguments::ClusterCommand;
+use crate::arguments::{ClusterCommand, Encryption};
 use crate::context::Context;
 use crate::failure::{ExitCode, Failure};
 use crate::output::{self, Format};
@@ -24,21 +25,29 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub async fn run(session: &Session, command: ClusterCommand) -> Result<ExitCode, Failure> {
     match command {
-        ClusterCommand::Init { advertise, encrypt_networks, address_pool, subnet_size, format } => {
+        ClusterCommand::Init { advertise, encryption, reached_at, address_pool, subnet_size, format } => {
             let pools: Vec<_> = address_pool.iter().map(ipnet::Ipv4Net::trunc).collect();
             let address_pools =
                 (!pools.is_empty()).then_some(stack_model::address_pools::AddressPools { pools, subnet_size });
-            let request = InitRequest { advertise, encrypt_networks, address_pools, ..InitRequest::default() };
+            let Encryption { encrypt_networks, no_encrypt_networks } = encryption;
+            let request = InitRequest {
+                advertise,
+                encrypt_networks,
+                no_encrypt_networks,
+                reached_at,
+                listen: None,
+                address_pools,
+            };
             let member: MemberView =
                 session.local()?.call(routes::CLUSTER_INIT, &[], None::<&()>, Some(&request), JOIN_TIMEOUT).await?;
             print_member(&member, format)?;
             if format == Format::Table {
-                describe_traffic(&session.local()?, &member, encrypt_networks).await;
+                describe_traffic(&session.local()?, &member, encryption).await;
                 output::hint("`stack cluster token` prints the command for joining other hosts");
             }
         }
-        ClusterCommand::Create { host, name, advertise, encrypt_networks, from } => {
-            create(session, &host, name, advertise, encrypt_networks, from)?;
+        ClusterCommand::Create { host, name, advertise, encryption, from } => {
+            create(session, &host, name, advertise, encryption, from)?;
         }
         ClusterCommand::Join { token_file, token, advertise, controllers, format } => {
             let token = match token {
@@ -140,7 +149,7 @@ fn create(
     host: &Target,
     name: Option<String>,
     advertise: Option<SocketAddr>,
-    encrypt_networks: bool,
+    encryption: Encryption,
     from: Option<PathBuf>,
 ) -> Result<(), Failure> {
     let name = name.unwrap_or_else(|| host.host.replace(':', "-"));
@@ -155,9 +164,18 @@ fn create(
         }
     }
     let mut arguments: Vec<String> = advertise.iter().map(|address| format!("--advertise={address}")).collect();
-    arguments.extend(encrypt_networks.then(|| "--encrypt-networks".to_owned()));
+    arguments.extend(encryption.encrypt_networks.then(|| "--encrypt-networks".to_owned()));
+    arguments.extend(encryption.no_encrypt_networks.then(|| "--no-encrypt-networks".to_owned()));
     let operator = std::env::var("USER").ok().filter(|user| !user.is_empty()).unwrap_or_else(|| "operator".to_owned());
-    let printed = remote::set_up(host, from, &Task::Create { operator, arguments })?;
+    let printed = remote::set_up(
+        host,
+        from,
+        &Task::Create {
+            operator,
+            reached_at: host.address().map(|address| address.to_string()).unwrap_or_default(),
+            arguments,
+        },
+    )?;
     let context: Context = serde_json::from_str(&printed).map_err(|error| {
         Failure::new(ExitCode::Failed, format!("{} returned an invalid context: {error}", host.host))
     })?;
@@ -169,19 +187,29 @@ fn create(
 }
 
 /// Says what the firewall of a new cluster must admit.
-async fn describe_traffic(client: &stack_api::Client, member: &MemberView, is_encrypted: bool) {
+async fn describe_traffic(client: &stack_api::Client, member: &MemberView, encryption: Encryption) {
     // The cluster exists, so this must not fail the command.
     let node: Result<NodeView, _> = client.invoke(routes::NODE, &[&member.node.to_string()], QUICK).await;
-    if let Ok(node) = node {
-        let (address, port) = (node.address.ip(), node.address.port());
-        output::note(&format!(
-            "other hosts reach this one at {address}, by default on {port}/tcp and 4792 to 4795/udp"
-        ));
-    }
-    if !is_encrypted {
+    let Ok(node) = node else { return };
+    let (address, port) = (node.address.ip(), node.address.port());
+    output::note(&format!("other hosts reach this one at {address}, by default on {port}/tcp and 4792 to 4795/udp"));
+    if is_private(address) {
         output::note(
-            "traffic of containers between hosts is not encrypted. Outside of a private network, run `stack cluster encrypt-networks`",
+            "that is a private address. If a public one leads to it, set `advertise` in stackd.toml for hosts elsewhere",
         );
+    }
+    match node.description.encryption.and_then(|encryption| encryption.unable) {
+        _ if encryption.no_encrypt_networks => output::note(
+            "traffic of containers between hosts is not encrypted. Outside of a private network, run `stack cluster encrypt-networks`",
+        ),
+        Some(reason) if encryption.encrypt_networks => {
+            output::warning(&format!("this host can run no task of an encrypted network: {reason}"))
+        }
+        Some(reason) => output::warning(&format!(
+            "traffic of containers between hosts is not encrypted, because this host cannot do that: {reason}. Once it can, run \
+             `stack cluster encrypt-networks`"
+        )),
+        None => output::note("traffic of containers between hosts is encrypted with WireGuard"),
     }
 }
 

@@ -159,7 +159,16 @@ async fn wait_until_ready(client: &Client, host: &str, member: &str) -> Result<(
             Err(error) if error.is_transient() => Vec::new(),
             nodes => nodes?,
         };
-        if nodes.iter().any(|node| node.id == member.node && node.readiness == Readiness::Ready) {
+        if let Some(node) = nodes.iter().find(|node| node.id == member.node && node.readiness == Readiness::Ready) {
+            if node.description.behind_nat {
+                output::note(&format!(
+                    "{host} is behind NAT: it opens all connections itself, and takes part only in encrypted networks"
+                ));
+            }
+            if let Some(reason) = node.description.encryption.as_ref().and_then(|encryption| encryption.unable.as_ref())
+            {
+                output::warning(&format!("{host} can run no task of an encrypted network: {reason}"));
+            }
             return Ok(());
         }
         tokio::time::sleep(POLL_INTERVAL).await;

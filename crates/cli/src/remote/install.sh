@@ -41,7 +41,9 @@ join)
     ;;
 create)
     operator=$2
-    shift 2
+    # Unlike a flag, the programs of an earlier release ignore it.
+    [ -z "$3" ] || export STACK_REACHED_AT="$3"
+    shift 3
     without_hints stack cluster init "$@" >&2
     without_hints stack context export "$operator"
     ;;

@@ -67,7 +67,10 @@ impl Guard {
 
     /// Calls `use_it` for a join over the network.
     fn throttle<T>(&self, client: &Client, use_it: impl FnOnce(&mut Throttle, std::net::IpAddr) -> T) -> Option<T> {
-        let connection = client.connection.as_ref().filter(|_| self.route.name == routes::JOIN.name)?;
+        let connection = client
+            .connection
+            .as_ref()
+            .filter(|_| [routes::JOIN.name, routes::JOIN_PROBE.name].contains(&self.route.name))?;
         Some(use_it(&mut self.failed_joins.lock(), connection.address.ip()))
     }
 }

@@ -20,10 +20,10 @@ use tokio::sync::{Semaphore, watch};
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
-use tower::util::MapResponse;
+use tower::util::{MapRequest, MapResponse};
 
 use super::connection::Connection;
-use super::guard;
+use super::{guard, relay};
 
 /// The TLS handshake timeout.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -82,7 +82,9 @@ where
     } else {
         builder.http2().adaptive_window(true);
     }
-    let service = MapResponse::new(router, |response: Response| response.map(WithoutEmptyChunks));
+    let service = MapResponse::new(MapRequest::new(router, relay::give_path), |response: Response| {
+        response.map(WithoutEmptyChunks)
+    });
     let connection = builder.serve_connection_with_upgrades(TokioIo::new(stream), TowerToHyperService::new(service));
     tokio::pin!(connection);
     let result = tokio::select! {

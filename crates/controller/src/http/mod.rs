@@ -7,6 +7,7 @@ pub mod guard;
 mod internal;
 pub mod listener;
 mod node_auth;
+mod relay;
 mod routes;
 mod stale_read;
 mod throttle;
@@ -31,6 +32,9 @@ const INTERNAL: Route = Route { name: "INTERNAL", path: "/internal", caller: Cal
 /// Stands for the routes of Raft.
 const RAFT: Route = Route { name: "RAFT", path: "/raft", ..INTERNAL };
 
+/// Stands for the routes of the relay.
+const RELAY: Route = Route { name: "RELAY", path: "/internal/relay", caller: Caller::Node, ..INTERNAL };
+
 /// All routes of a controller.
 pub(crate) fn router(service: &ServiceLayer) -> Router {
     let store = service.store();
@@ -41,7 +45,12 @@ pub(crate) fn router(service: &ServiceLayer) -> Router {
     let events = Router::new().route(PEER_EVENTS, post(internal::events)).with_state(service.clone());
     let internal = guard::protect(internal.with_state(store.clone()).merge(events), INTERNAL, Some(service.clone()));
     let raft = guard::protect(store.raft_router(), RAFT, Some(service.clone()));
-    public_routes(service).layer(from_fn_with_state(stale, stale_read::respond)).merge(internal).merge(raft)
+    let relay = guard::protect(relay::router(store.clone()), RELAY, Some(service.clone()));
+    public_routes(service)
+        .layer(from_fn_with_state(stale, stale_read::respond))
+        .merge(internal)
+        .merge(raft)
+        .merge(relay)
 }
 
 fn public_routes(service: &ServiceLayer) -> Router {

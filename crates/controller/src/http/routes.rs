@@ -64,6 +64,7 @@ pub(super) fn all() -> impl Iterator<Item = Endpoint<()>> {
 fn membership() -> Vec<Endpoint<()>> {
     vec![
         json!(JOIN => cluster::join, Body(body)),
+        json!(JOIN_PROBE => crate::service::nat::probe, Body(body)),
         json!(CERTIFICATE => cluster::renew, Body(body)),
         json!(OPERATORS => users::export, Body(body)),
         json!(CLUSTER => cluster::show),

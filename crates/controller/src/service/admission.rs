@@ -73,6 +73,12 @@ pub(super) fn check(state: &State, command: &Command, now: Timestamp) -> Result<
                 let message = format!("{} runs an older release, which cannot change its role", node.name);
                 return Err(Failure::new(ErrorCode::Conflict, message).with_hint("upgrade `stackd` on it first"));
             }
+            if raft_id.is_some() && node.description.behind_nat {
+                let message = format!("{} is behind NAT, and a controller must accept connections", node.name);
+                let hint =
+                    "forward its port, set `advertise` in its stackd.toml to the public address, and restart stackd";
+                return Err(Failure::new(ErrorCode::Conflict, message).with_hint(hint));
+            }
             raft_id.map_or(Ok(()), |_| new_controller(state, node.description.protocol))
         }
         Command::ChangeVolume { .. }

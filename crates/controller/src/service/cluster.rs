@@ -30,12 +30,12 @@ fn incarnation(context: &Context) -> time::Duration {
     time::Duration::try_from(context.store.tuning().certificate_lifetime).unwrap_or(time::Duration::days(90))
 }
 
-pub async fn join(context: &Context, body: JoinRequest) -> Result<JoinResponse, Failure> {
-    let state = context.read().await?;
-    let identity = identity(&state)?;
+/// The role that a join token grants.
+pub(super) fn role_of_token(context: &Context, state: &State, token: &str) -> Result<NodeRole, Failure> {
+    let identity = identity(state)?;
     // Always compare both tokens, so that timing does not reveal which one matched.
-    let worker = same_token(&body.token, &identity.worker_token.0);
-    let controller = same_token(&body.token, &identity.controller_token.0);
+    let worker = same_token(token, &identity.worker_token.0);
+    let controller = same_token(token, &identity.controller_token.0);
     let role = match (controller, worker) {
         (true, _) => NodeRole::Controller,
         (false, true) => NodeRole::Worker,
@@ -50,6 +50,12 @@ pub async fn join(context: &Context, body: JoinRequest) -> Result<JoinResponse, 
             role.as_str()
         )));
     }
+    Ok(role)
+}
+
+pub async fn join(context: &Context, body: JoinRequest) -> Result<JoinResponse, Failure> {
+    let state = context.read().await?;
+    let (identity, role) = (identity(&state)?, role_of_token(context, &state, &body.token)?);
     if role == NodeRole::Controller && body.raft_id.is_none_or(|raft_id| raft_id == 0) {
         return Err(Failure::new(ErrorCode::BadRequest, "a controller needs a Raft id"));
     }

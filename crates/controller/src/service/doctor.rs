@@ -30,10 +30,21 @@ pub async fn examine(context: &Context) -> Result<ExaminationView, Failure> {
     // Without quorum, readiness is unknown, so query all hosts.
     let is_old = context.store.allows_stale_reads();
     let ready: Vec<&Node> = state.nodes.values().filter(|node| is_old || node.readiness == Readiness::Ready).collect();
-    let hosts: Vec<ExaminedHost> = ready
-        .iter()
-        .map(|node| ExaminedHost { node: node.id, address: node.address, is_controller: is_controller(node) })
-        .collect();
+    let is_current = ready.iter().all(|node| node.description.protocol >= stack_model::node::PROTOCOL_0_4);
+    let needs_only_tunnels = is_current
+        && state.identity.as_ref().is_some_and(|identity| identity.encrypts_networks)
+        && state.networks.values().all(|network| network.spec.encrypted == Some(true));
+    let host = |node: &&Node| {
+        let key = node.description.encryption.as_ref().and_then(|encryption| encryption.keys.first());
+        ExaminedHost {
+            node: node.id,
+            address: node.address,
+            is_controller: is_controller(node),
+            behind_nat: is_current && node.description.behind_nat,
+            tunnel_port: key.filter(|_| needs_only_tunnels).map(|key| key.port),
+        }
+    };
+    let hosts: Vec<ExaminedHost> = ready.iter().map(host).collect();
     let question = ExamineRequest { nonce: rand::rng().random(), hosts };
     let body = serde_json::to_vec(&question)
         .map_err(|error| Failure::new(ErrorCode::Internal, format!("cannot serialize the request: {error}")))?;
@@ -125,6 +136,8 @@ fn combine(
             }
             Some(Ok((response, at))) => {
                 let mut findings = response.findings.clone();
+                let text = "it is behind NAT: controllers relay the connections to it";
+                findings.extend(node.description.behind_nat.then(|| Finding::fine("node", text)));
                 findings.extend(of_clock(response.clock_milliseconds, at.0.saturating_add_signed(clocks)));
                 findings
             }
@@ -140,6 +153,10 @@ fn combine(
     for (from, by_sender) in examined() {
         for (to, by_receiver) in examined().filter(|(to, _)| to.id != from.id) {
             let mut found = Vec::new();
+            // Its response to this examination has shown the relay, and the probes on its networks show the tunnels.
+            if to.description.behind_nat {
+                continue;
+            }
             if is_controller(to) || is_controller(from) {
                 found.push(connection(to, by_sender));
             }
@@ -204,6 +221,9 @@ fn packets(from: &Node, to: &Node, by_receiver: &HostExamination) -> Finding {
         "packets of {} bytes arrive at UDP port {port}, but larger ones up to {} do not",
         received.largest, received.largest_sent
     );
+    if [from, to].iter().all(|node| node.description.protocol >= stack_model::node::PROTOCOL_0_4) {
+        return Finding::fine(subject, format!("{text}; networks without an MTU of their own adapt to that"));
+    }
     let remedy = format!(
         "set the interface MTU on {} and {} to {}, or the MTU of each network to at most {}",
         from.name,

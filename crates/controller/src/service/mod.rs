@@ -40,6 +40,7 @@ mod images;
 pub mod ingress;
 mod ingress_checks;
 pub mod jobs;
+pub mod nat;
 pub mod networks;
 pub mod nodes;
 pub mod one_off;

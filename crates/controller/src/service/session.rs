@@ -102,7 +102,10 @@ pub(super) fn readable(state: &State, mut description: NodeDescription) -> NodeD
     if !state.controllers_support(PROTOCOL_0_3) {
         description.capacity = Capacity::default();
     }
-    description.shutting_down &= state.controllers_support(PROTOCOL_0_4);
+    if !state.controllers_support(PROTOCOL_0_4) {
+        (description.shutting_down, description.behind_nat) = (false, false);
+        description.private_addresses.clear();
+    }
     description
 }
 

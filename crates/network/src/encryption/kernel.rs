@@ -4,12 +4,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
-use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv6Addr};
 
 use ipnet::{IpNet, Ipv6Net};
-use stack_netlink::wireguard::{Device, DeviceChange, Wireguard};
+use stack_netlink::wireguard::{Device, DeviceChange, PeerChange, Wireguard};
 use stack_netlink::{LinkChange, LinkKind, NewLink, Route, RouteKind, Rtnetlink};
-use stack_tunnel::protocol::{PeerState, Settings};
+use stack_tunnel::protocol::{Peer, PeerState, Settings};
 use stack_tunnel::{PREFIX, PREFIX_LENGTH, PublicKey};
 
 use crate::kernel::settings::prepare_interface;
@@ -89,27 +89,34 @@ pub fn prepare(host: &File, name: &str, link: &Link, mtu: u16, address: Ipv6Addr
     Ok(changed)
 }
 
-/// Configures an in-kernel interface and returns its state. `configured` holds the last configured peer endpoints. A peer
-/// whose configured endpoint is unchanged keeps the endpoint that it was last seen at.
+/// Configures an in-kernel interface and returns its state. `configured` holds the last configured peers.
 pub fn set(
     host: &File,
     name: &str,
     settings: &Settings,
-    configured: &BTreeMap<PublicKey, SocketAddr>,
+    configured: &BTreeMap<PublicKey, Peer>,
 ) -> Result<(Vec<PeerState>, bool), KernelError> {
     let what = || refused(|| format!("configure the WireGuard interface {name}"));
     let connection = wireguard(host)?;
     let device = connection.device(name).map_err(what())?;
     let is_own = device.public_key == Some(*settings.private_key.public().as_bytes());
     let new_port = device.port != settings.port;
-    let present: BTreeSet<PublicKey> = device.peers.iter().map(|peer| PublicKey::from_bytes(peer.public_key)).collect();
+    let present = device.peers.iter().map(|peer| (PublicKey::from_bytes(peer.public_key), peer.endpoint));
+    let present: BTreeMap<PublicKey, _> = present.collect();
     let desired: BTreeSet<PublicKey> = settings.peers.iter().map(|peer| peer.public_key).collect();
-    let gone: Vec<_> = present.difference(&desired).map(|key| *key.as_bytes()).collect();
-    let new: Vec<_> = settings
-        .peers
-        .iter()
-        .filter(|peer| !present.contains(&peer.public_key) || configured.get(&peer.public_key) != Some(&peer.endpoint))
-        .collect();
+    let gone: Vec<_> = present.keys().filter(|key| !desired.contains(key)).map(|key| *key.as_bytes()).collect();
+    let change = |peer: &Peer| {
+        let seen = present.get(&peer.public_key);
+        let before = configured.get(&peer.public_key).filter(|_| seen.is_some());
+        let endpoint = peer.new_endpoint(before, seen.copied().flatten());
+        (endpoint.is_some() || before.is_none_or(|before| before.keepalive != peer.keepalive)).then(|| PeerChange {
+            public_key: *peer.public_key.as_bytes(),
+            endpoint,
+            keepalive: peer.keepalive.unwrap_or(0),
+            allowed: IpAddr::V6(peer.public_key.address()).into(),
+        })
+    };
+    let new: Vec<_> = settings.peers.iter().filter_map(change).collect();
     let changed = !is_own || new_port || !gone.is_empty() || !new.is_empty();
     if !changed {
         return Ok((peers(&device), false));
@@ -118,12 +125,7 @@ pub fn set(
         private_key: (!is_own).then(|| *settings.private_key.as_bytes()),
         port: new_port.then_some(settings.port),
         gone,
-        peers: new
-            .into_iter()
-            .map(|peer| {
-                (*peer.public_key.as_bytes(), peer.endpoint, IpNet::from(IpAddr::V6(peer.public_key.address())))
-            })
-            .collect(),
+        peers: new,
     };
     connection.change(name, &change).map_err(what())?;
     Ok((peers(&connection.device(name).map_err(what())?), true))

@@ -5,6 +5,7 @@
 //! `overlay::rules` drops packets that bypass the tunnel in either direction, so if a tunnel is missing, packets are
 //! lost rather than sent unencrypted.
 
+mod handshakes;
 mod kernel;
 mod process;
 mod request;

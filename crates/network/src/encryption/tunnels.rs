@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use parking_lot::{Mutex, MutexGuard};
 use stack_tunnel::PublicKey;
-use stack_tunnel::protocol::{PeerState, Settings};
+use stack_tunnel::protocol::{Peer, PeerState, Settings};
 
+use super::handshakes::Greeter;
 use super::process::ProcessError;
 use super::request::{Encryption, Implementation, OwnKey, Slot, TunnelsConfig};
 use super::{kernel, process};
@@ -61,7 +61,9 @@ pub struct Tunnels {
 
 #[derive(Debug, Default)]
 struct Work {
-    configured_endpoints: BTreeMap<Slot, BTreeMap<PublicKey, SocketAddr>>,
+    configured_endpoints: BTreeMap<Slot, BTreeMap<PublicKey, Peer>>,
+    applied: Option<Encryption>,
+    greeter: Greeter,
     none_left: bool,
 }
 
@@ -129,20 +131,42 @@ impl Tunnels {
     /// Stops at the first failure. The caller should retry.
     pub async fn set(&self, desired: Option<&Encryption>) -> Result<bool, TunnelFailure> {
         let mut work = self.work.lock().await;
-        let Some(desired) = desired else { return self.remove_all(&mut work).await };
+        work.applied = desired.cloned();
+        match desired {
+            Some(desired) => self.apply(&mut work, desired).await,
+            None => self.remove_all(&mut work).await,
+        }
+    }
+
+    /// Drops the sessions with a peer that has lost its own. If it has a keepalive, a handshake follows at once.
+    ///
+    /// # Errors
+    /// See [`Self::set`], whose next call adds the peer again.
+    pub async fn reset(&self, peer: PublicKey) -> Result<(), TunnelFailure> {
+        let mut work = self.work.lock().await;
+        let Some(desired) = work.applied.clone() else { return Ok(()) };
+        let mut without = desired.clone();
+        without.peers.retain(|other| other.public_key != peer);
+        self.apply(&mut work, &without).await?;
+        self.apply(&mut work, &desired).await.map(drop)
+    }
+
+    async fn apply(&self, work: &mut Work, desired: &Encryption) -> Result<bool, TunnelFailure> {
         work.none_left = false;
         let mut changed = false;
         let implementation = self.implementation().await?;
         for key in &desired.keys {
-            changed |= self.make(&mut work, implementation, key, desired).await?;
+            changed |= self.make(work, implementation, key, desired).await?;
         }
         if let Some(key) = desired.keys.first() {
             let from = key.private_key.public().address();
             changed |= kernel::route_through(&self.host, &key.slot.link(&self.prefix), from)?;
+            let peers = self.lock().get(&key.slot).cloned().unwrap_or_default();
+            work.greeter.greet(&self.host, key.private_key.public(), &peers);
         }
         let unused = |slot: &Slot| !desired.keys.iter().any(|key| key.slot == *slot);
         for slot in Slot::BOTH.into_iter().filter(unused) {
-            changed |= self.remove(&mut work, slot).await?;
+            changed |= self.remove(work, slot).await?;
         }
         Ok(changed)
     }
@@ -178,7 +202,7 @@ impl Tunnels {
                 }
                 let message = work.configured_endpoints.entry(key.slot).or_default();
                 let (peers, is_new) = kernel::set(&self.host, &name, &settings, message)?;
-                *message = settings.peers.iter().map(|peer| (peer.public_key, peer.endpoint)).collect();
+                *message = settings.peers.iter().map(|peer| (peer.public_key, peer.clone())).collect();
                 changed |= is_new;
                 peers
             }
@@ -234,7 +258,7 @@ impl Tunnels {
             changed |= self.remove(work, slot).await?;
         }
         kernel::forget(&self.host)?;
-        work.none_left = true;
+        (work.none_left, work.greeter) = (true, Greeter::default());
         Ok(changed)
     }
 }

@@ -31,6 +31,8 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(500);
 pub struct Target {
     pub vni: u32,
     pub mac: [u8; 6],
+    /// The size of the large request in bytes, instead of the MTU of the bridge.
+    pub size: Option<u32>,
 }
 
 /// Why a target does not count as reachable.
@@ -94,7 +96,7 @@ pub fn ask(prefix: &str, targets: &[Target]) -> io::Result<Vec<Result<(), Fault>
                 continue;
             };
             let to = address(bridge.index, target.mac)?;
-            let mtu = usize::try_from(bridge.mtu).unwrap_or(HEADER);
+            let mtu = usize::try_from(target.size.unwrap_or(bridge.mtu)).unwrap_or(HEADER);
             for padded_to in [Some(mtu)].into_iter().chain((attempt > 0).then_some(None)) {
                 // A bridge that is down has the same result as a missing one.
                 let _ = socket::sendto(socket.as_raw_fd(), &batch.request(index, padded_to), &to, MsgFlags::empty());

@@ -2,14 +2,13 @@
 //! and after the entry, so commands need not track this themselves.
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
 use std::sync::Arc;
 
 use imbl::ordmap::DiffItem;
 use stack_model::inventory::VolumeClaim;
 use stack_model::node::{PROTOCOL_0_3, PROTOCOL_0_4};
 use stack_model::spec::{EndpointMode, PublishedPort};
-use stack_model::{DesiredState, Node, NodeEncryption, NodeId, Readiness, RequestId, Task, TaskSpec};
+use stack_model::{DesiredState, Node, NodeId, Readiness, RequestId, Task, TaskSpec};
 
 use crate::networks::{Network, networks_of};
 use crate::state::{Service, State};
@@ -73,10 +72,11 @@ fn published(service: &Service) -> (&TaskSpec, EndpointMode, bool, &[PublishedPo
 }
 
 /// The node fields that appear in network documents.
-fn neighbour(node: &Node) -> (IpAddr, Option<u32>, u32, Option<&NodeEncryption>, [bool; 2]) {
+fn neighbour(node: &Node) -> impl PartialEq {
     let description = &node.description;
-    let status = [node.readiness == Readiness::Ready, description.shutting_down];
-    (node.address.ip(), description.mtu, description.protocol, description.encryption.as_ref(), status)
+    let status = [node.readiness == Readiness::Ready, description.shutting_down, description.behind_nat];
+    let (keys, private) = (description.encryption.as_ref(), &description.private_addresses);
+    (node.address.ip(), description.mtu, description.protocol, keys, status, private)
 }
 
 impl Changed {

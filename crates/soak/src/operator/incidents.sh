@@ -90,7 +90,7 @@ nft_on() { nsenter --net --target "$(dev ls --format json | jq -er ".[] | select
 block_overlay() {
     echo "services: {idle: {$box, command: [sleep, '99999'], ports: ['8090:80'], deploy: {replicas: 4}}}" >mesh.yml
     stack deploy -n mesh mesh.yml --stable 0s && mark_notifications &&
-        nft_on "$1" 'table inet wall { chain in { type filter hook input priority 0; udp dport 4792 drop; }; }'
+        nft_on "$1" 'table inet wall { chain in { type filter hook input priority 0; udp dport 4792-4795 drop; }; }'
 }
 unblock_overlay() { nft_on "$1" 'delete table inet wall'; }
 # only_alerts_for REGEX

@@ -150,6 +150,8 @@ pub async fn init(State(swarm): State<Swarm>, body: Bytes) -> Result<Json<String
     let request = InitRequest {
         advertise,
         encrypt_networks: false,
+        no_encrypt_networks: false,
+        reached_at: None,
         listen: requested.listen()?,
         address_pools: requested.address_pools()?,
     };

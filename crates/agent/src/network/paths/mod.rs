@@ -1,6 +1,7 @@
 //! The paths to other hosts through overlay networks. Two hosts can both reach the leader and still lose all packets between them.
 
 mod monitor;
+mod mtu;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -12,6 +13,8 @@ use stack_network::overlay::echo::{self, Fault, Target};
 use stack_network::overlay::{OverlayConfig, link_address};
 
 pub use self::monitor::monitor;
+pub use self::mtu::PathMtu;
+use crate::network::overlay::Underlay;
 use crate::reconcile::networks::HostNetworks;
 
 /// Each network has its own MTU, devices and routes, so one does not stand for another.
@@ -39,6 +42,10 @@ pub(crate) struct Path {
     pub(crate) container: Option<IpAddr>,
     /// Also tasks that do not serve.
     has_tasks: bool,
+    /// Its underlay address, and the MTU that the network assumes.
+    underlay: Underlay,
+    /// Its underlay address may then belong to any network of this host.
+    is_behind_nat: bool,
 }
 
 /// Pure. The paths to the other hosts of each network.
@@ -50,11 +57,14 @@ pub(crate) fn paths(networks: &HostNetworks, own: NodeId) -> BTreeMap<PathKey, P
         let containers: BTreeMap<_, _> =
             standalone.chain(serving.map(|task| (task.node, task.addresses.first()))).collect();
         let with_tasks: BTreeSet<NodeId> = document.endpoints.values().map(|task| task.node).collect();
+        let mtu = document.hosts.values().filter_map(|host| host.mtu).min().unwrap_or(u32::MAX);
         for (&node, host) in document.hosts.iter().filter(|(node, _)| **node != own) {
             let Some(&address) = host.addresses.first() else { continue };
             let path = Path {
                 network: document.name.clone(),
-                target: Target { vni: assigned.vni, mac: link_address(host.addresses.iter().copied()) },
+                target: Target { vni: assigned.vni, mac: link_address(host.addresses.iter().copied()), size: None },
+                underlay: Underlay { address: host.underlay, mtu },
+                is_behind_nat: host.behind_nat,
                 host: address,
                 container: containers.get(&node).copied().flatten().copied(),
                 has_tasks: with_tasks.contains(&node),
@@ -67,7 +77,10 @@ pub(crate) fn paths(networks: &HostNetworks, own: NodeId) -> BTreeMap<PathKey, P
 
 /// The result for each path. Hosts of 0.3 do not respond.
 pub(crate) async fn probe(paths: impl Iterator<Item = &Path>) -> io::Result<Vec<Result<(), Fault>>> {
-    let targets: Vec<Target> = paths.map(|path| path.target).collect();
+    ask(paths.map(|path| path.target).collect()).await
+}
+
+async fn ask(targets: Vec<Target>) -> io::Result<Vec<Result<(), Fault>>> {
     if targets.is_empty() {
         return Ok(Vec::new());
     }

@@ -4,13 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::time::Duration;
 
+use rand::seq::IteratorRandom as _;
 use stack_model::NodeId;
 use stack_model::alert::BrokenPath;
 use stack_network::overlay::OverlayConfig;
 use stack_network::overlay::echo::{Fault, Responder};
 use tokio::sync::watch;
 
-use super::{PathKey, Peer, paths, probe};
+use super::{PathKey, PathMtu, Peer, paths, probe};
 use crate::reconcile::networks::Networks;
 
 const INTERVAL: Duration = Duration::from_secs(5);
@@ -70,14 +71,19 @@ impl Rounds {
     }
 }
 
-/// Keeps `broken` current, and responds to the probes of other hosts. Never returns.
-pub async fn monitor(own: NodeId, networks: Networks, broken: watch::Sender<Option<BTreeSet<BrokenPath>>>) {
+/// Keeps `broken` and `mtu` current, and responds to the probes of other hosts. Never returns.
+pub async fn monitor(
+    own: NodeId,
+    networks: Networks,
+    mtu: PathMtu,
+    broken: watch::Sender<Option<BTreeSet<BrokenPath>>>,
+) {
     let mut is_logged = false;
     loop {
         let error = match Responder::open(&OverlayConfig::default().prefix) {
             Ok(responder) => tokio::select! {
                 error = responder.run() => error,
-                error = probe_in_rounds(own, &networks, &broken) => error,
+                error = probe_in_rounds(own, &networks, &mtu, &broken) => error,
             },
             Err(error) => error,
         };
@@ -92,6 +98,7 @@ pub async fn monitor(own: NodeId, networks: Networks, broken: watch::Sender<Opti
 async fn probe_in_rounds(
     own: NodeId,
     networks: &Networks,
+    mtu: &PathMtu,
     broken: &watch::Sender<Option<BTreeSet<BrokenPath>>>,
 ) -> io::Error {
     let mut rounds = Rounds::default();
@@ -109,6 +116,12 @@ async fn probe_in_rounds(
             Err(error) => return error,
         };
         broken.send_if_modified(|before| std::mem::replace(before, now.clone()) != now);
+        let narrow = rounds.failures.values().filter(|failure| failure.fault == Fault::LargePacketsLost);
+        let narrow = narrow.filter_map(|failure| paths.get_key_value(&failure.key)).choose(&mut rand::rng());
+        if let Some((key, path)) = narrow {
+            mtu.search(path, key.peer.is_encrypted).await;
+        }
+        mtu.read_route_cache(paths.values());
     }
 }
 

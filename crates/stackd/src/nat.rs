@@ -1,0 +1,87 @@
+//! Detects NAT in front of a worker, and keeps it reachable through the controllers' relays.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use stack_identity::{Credentials, Hairpin, relay};
+use stack_model::NodeDescription;
+use tokio::sync::watch;
+
+use crate::daemon::chain;
+use crate::description::is_own;
+
+/// A change of the host's own routes or addresses starts a detection at once.
+const INTERVAL: Duration = Duration::from_secs(120);
+/// While a controller does not respond.
+const RETRY_INTERVAL: Duration = Duration::from_secs(15);
+
+/// Where this host reaches its own listener.
+fn local(listen: SocketAddr) -> SocketAddr {
+    match listen.ip() {
+        IpAddr::V4(Ipv4Addr::UNSPECIFIED) => (Ipv4Addr::LOCALHOST, listen.port()).into(),
+        IpAddr::V6(Ipv6Addr::UNSPECIFIED) => (Ipv6Addr::LOCALHOST, listen.port()).into(),
+        IpAddr::V4(_) | IpAddr::V6(_) => listen,
+    }
+}
+
+pub fn hairpin(advertised: SocketAddr, listen: SocketAddr) -> Option<Hairpin> {
+    (!is_own(advertised.ip())).then(|| Hairpin { advertised, local: local(listen) })
+}
+
+/// Pure. One controller that cannot connect is enough, and a silent one may be the one that could not.
+fn is_behind_nat(before: bool, responses: &[Option<bool>]) -> bool {
+    responses.contains(&Some(true)) || (before && responses.contains(&None))
+}
+
+/// Keeps [`NodeDescription::behind_nat`] current. Never returns.
+pub async fn follow(
+    credentials: Arc<Credentials>,
+    directory: PathBuf,
+    (advertised, listen): (SocketAddr, SocketAddr),
+    description: watch::Sender<NodeDescription>,
+) {
+    let detect = async {
+        let mut changes = description.subscribe();
+        loop {
+            let before = changes.borrow_and_update().behind_nat;
+            let responses = relay::detect_nat(&credentials, advertised).await.unwrap_or_else(|_| vec![None]);
+            let behind_nat = is_behind_nat(before, &responses);
+            if behind_nat != before {
+                tracing::info!(behind_nat, "the controllers reach this host in another way");
+                description.send_modify(|description| description.behind_nat = behind_nat);
+                if let Err(error) = credentials.change(&directory, |identity| identity.behind_nat = behind_nat) {
+                    tracing::warn!(error = %chain(&error), "could not save the result of the NAT detection");
+                }
+            }
+            let interval = if responses.contains(&None) { RETRY_INTERVAL } else { INTERVAL };
+            let _ = tokio::time::timeout(interval, changes.changed()).await;
+        }
+    };
+    let accept = async {
+        let mut changes = description.subscribe();
+        while changes.wait_for(|description| description.behind_nat).await.is_ok() {
+            let error = tokio::select! {
+                error = relay::listen(&credentials, local(listen)) => error,
+                _ = async { changes.wait_for(|description| !description.behind_nat).await.is_ok() } => continue,
+            };
+            tracing::error!(error = %chain(&error), "controllers cannot connect to this host");
+            tokio::time::sleep(RETRY_INTERVAL).await;
+        }
+    };
+    tokio::join!(detect, accept);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_silent_controller_changes_nothing() {
+        assert!(is_behind_nat(false, &[Some(false), Some(true), None]));
+        assert!(is_behind_nat(true, &[Some(false), None]));
+        assert!(!is_behind_nat(false, &[Some(false), None]));
+        assert!(!is_behind_nat(true, &[Some(false), Some(false)]));
+    }
+}
