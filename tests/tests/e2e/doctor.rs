@@ -32,6 +32,14 @@ fn failures(view: &Value) -> Vec<String> {
 #[test]
 fn doctor_reports_traffic_blocked_by_a_firewall() {
     let cluster = failover_cluster(3, 1, &[]);
+    // A new cluster needs the ports of WireGuard, and not that of VXLAN.
+    let wall = "table inet fw { chain in { type filter hook input priority 0; udp dport 4792-4794 drop; }; }";
+    nft(&cluster, "node2", wall);
+    let blocked = text(&cluster.stack(&["doctor"]));
+    assert!(blocked.contains("open UDP port 4794 on node2") && !blocked.contains("4792"), "{blocked}");
+    nft(&cluster, "node2", "delete table inet fw");
+
+    let cluster = crate::unencrypted(cluster);
     let examine = || {
         let output = cluster.stack(&["doctor", "--format", "json"]);
         let view: Value = serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{}", text(&output)));
@@ -53,23 +61,15 @@ fn doctor_reports_traffic_blocked_by_a_firewall() {
     nft(&cluster, "node3", "add rule inet fw in udp dport 4792 udp length > 1400 drop");
     let (code, view) = examine();
     let found = failures(&view);
-    let expected = [
-        "node1 to node2: networks",
-        "node1 to node3: networks",
-        "node2 to node3: networks",
-        "node3 to node2: networks",
-    ];
+    let expected = ["node1 to node2: networks", "node3 to node2: networks"];
     assert_eq!((code, found.as_slice()), (Some(1), expected.map(str::to_owned).as_slice()), "{view:#}");
     let output = cluster.stack(&["doctor"]);
     assert_eq!(output.status.code(), Some(1));
     let message = String::from_utf8_lossy(&output.stdout).into_owned();
     let address = |host: &str| cluster.host(host).address.to_string();
     assert!(message.contains(&format!("open UDP port 4792 on node2 to node1 ({})", address("node1"))), "{message}");
-    assert!(
-        message.contains("packets of 1400 bytes arrive at UDP port 4792, but larger ones up to 1500 do not"),
-        "{message}"
-    );
-    assert!(message.contains("at most 1350"), "{message}");
+    let narrow = "packets of 1400 bytes arrive at UDP port 4792, but larger ones up to 1500 do not; networks without";
+    assert!(view.to_string().contains(narrow), "{view:#}");
 
     // One host that cannot reach a controller, and one that no controller can reach.
     nft(&cluster, "node2", "delete table inet fw");
@@ -93,7 +93,7 @@ fn doctor_reports_traffic_blocked_by_a_firewall() {
 
 #[test]
 fn unconverged_network_is_reported_with_its_reason() {
-    let cluster = failover_cluster(2, 1, &[]);
+    let cluster = crate::unencrypted(failover_cluster(2, 1, &[]));
     let file = cluster.file(
         "net.yml",
         r#"name: net

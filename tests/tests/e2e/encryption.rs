@@ -295,7 +295,7 @@ networks:
 
 #[test]
 fn networks_are_converted_under_running_tasks_unless_a_firewall_drops_the_tunnels() {
-    let cluster = cluster(2, 1, &[]);
+    let cluster = crate::unencrypted(cluster(2, 1, &[]));
     let host = daemon(&cluster, "node2");
     let path = cluster.file("vault.yml", &file(false).replace(", x-stack-encrypted: false", ""));
     cluster.stack_ok(&["deploy", &path]);

@@ -49,6 +49,7 @@ mod restored_stacks;
 mod services;
 mod sharing;
 mod sidecars;
+mod sites;
 mod stack_files;
 mod standalone;
 mod standby;
@@ -85,6 +86,12 @@ fn failover_cluster(nodes: u8, controllers: u8, flags: &[&str]) -> NamespacedClu
     let cluster = NamespacedCluster::up(&Shape { nodes, controllers, flags });
     let tar = busybox_tar_file(cluster.scratch());
     cluster.stack_ok(&["image", "import", tar.to_str().expect("UTF-8"), "busybox:test"]);
+    cluster
+}
+
+/// For tests of plain VXLAN.
+fn unencrypted(cluster: NamespacedCluster) -> NamespacedCluster {
+    cluster.stack_ok(&["cluster", "encrypt-networks", "--off"]);
     cluster
 }
 

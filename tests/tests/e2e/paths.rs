@@ -36,7 +36,7 @@ fn wait_for_no_problems(cluster: &NamespacedCluster) {
 
 #[test]
 fn a_broken_path_between_two_workers_is_a_problem_and_strict_host_firewalls_change_nothing() {
-    let cluster = cluster(3, 1, &[]);
+    let cluster = crate::unencrypted(cluster(3, 1, &[]));
     deploy(&cluster, "shop", "");
     deploy(&cluster, "six", "enable_ipv4: false, enable_ipv6: true");
     // The hosts themselves cannot use the networks, but their containers can.
@@ -65,9 +65,9 @@ fn a_broken_path_between_two_workers_is_a_problem_and_strict_host_firewalls_chan
 
 #[test]
 fn blocked_tunnels_and_a_small_path_mtu_are_named() {
-    let cluster = cluster(2, 1, &[]);
+    let cluster = crate::unencrypted(cluster(2, 1, &[]));
     deploy(&cluster, "narrow", "driver_opts: {com.docker.network.driver.mtu: '1280'}");
-    deploy(&cluster, "plain", "");
+    deploy(&cluster, "plain", "driver_opts: {com.docker.network.driver.mtu: '1450'}");
     deploy(&cluster, "secret", "x-stack-encrypted: true, enable_ipv4: false, enable_ipv6: true");
     let block = |rule: &str| {
         let rules = format!(
@@ -82,6 +82,30 @@ fn blocked_tunnels_and_a_small_path_mtu_are_named() {
     let doctor = text(&cluster.stack(&["doctor"]));
     assert!(doctor.contains("responds only to small packets"), "{doctor}");
     nft(&cluster, "node2", "delete table inet wall");
+    wait_for_no_problems(&cluster);
+    cluster.down();
+}
+
+#[test]
+fn networks_follow_a_path_that_drops_large_packets_without_icmp() {
+    let cluster = cluster(2, 1, &[]);
+    // The rule must see single packets, as on a wire.
+    on_host(&cluster, "node1", &["ip", "link", "set", "eth0", "gso_max_segs", "1"]).unwrap();
+    nft(&cluster, "node2", &format!("table inet wall {{ chain in {{ {INPUT}; udp length > 1380 drop; }}; }}"));
+    deploy(&cluster, "shop", "");
+    let mtu =
+        || cluster.stack_ok(&["exec", "shop/idle", "cat", "/sys/class/net/eth0/mtu"]).trim().parse::<u32>().unwrap();
+    let lowered = cluster.wait("a smaller MTU", || Some(mtu()).filter(|mtu| *mtu < 1370).ok_or(()));
+    // The headers take 130 of the 1,400 bytes, and WireGuard pads to 16.
+    assert!((1254..=1270).contains(&lowered), "{lowered}");
+    for host in ["node1", "node2"] {
+        cluster.dev(&["restart", host, "--daemon"]);
+    }
+    cluster.wait("no failure in doctor", || {
+        let doctor = cluster.stack(&["doctor"]);
+        doctor.status.success().then_some(()).ok_or(text(&doctor))
+    });
+    assert!(mtu() <= lowered);
     wait_for_no_problems(&cluster);
     cluster.down();
 }

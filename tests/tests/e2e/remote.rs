@@ -1,6 +1,7 @@
 //! Creates a cluster over ssh, with one command for each host.
 
 use std::fs;
+use std::net::Ipv4Addr;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
@@ -9,22 +10,23 @@ use serde_json::Value;
 use stack_testenv::namespaced::{TIMEOUT, programs, text};
 
 /// Test hosts in network namespaces, and a namespace for the client.
-struct Lab {
+pub struct Lab {
     directory: tempfile::TempDir,
-    name: String,
+    pub name: String,
     hosts: Vec<Child>,
+    namespaces: Vec<String>,
 }
 
-fn run(program: &str, arguments: &str) {
+pub fn run(program: &str, arguments: &str) {
     let output = Command::new(program).args(arguments.split_whitespace()).output().expect("it runs");
     assert!(output.status.success(), "{program} {arguments}: {}", text(&output));
 }
 
 impl Lab {
-    fn new() -> Self {
+    pub fn new() -> Self {
         let directory = tempfile::Builder::new().prefix("ssh").tempdir().expect("a directory");
         let name = format!("ssh{}", std::process::id());
-        let lab = Self { name, directory, hosts: Vec::new() };
+        let lab = Self { name, directory, hosts: Vec::new(), namespaces: Vec::new() };
         run("ip", &format!("netns add {}", lab.name));
         run("ip", &format!("-n {} link set lo up", lab.name));
         run("ip", &format!("-n {} link add bridge type bridge", lab.name));
@@ -52,24 +54,36 @@ impl Lab {
         lab
     }
 
-    fn path(&self, name: &str) -> PathBuf {
+    pub fn path(&self, name: &str) -> PathBuf {
         self.directory.path().join(name)
     }
 
-    fn group(&self, number: usize) -> String {
+    pub fn group(&self, number: usize) -> String {
         format!("{}-{number}", self.name)
+    }
+
+    pub fn add_namespace(&mut self, number: usize) -> String {
+        let namespace = self.group(number);
+        run("ip", &format!("netns add {namespace}"));
+        self.namespaces.push(namespace.clone());
+        run("ip", &format!("-n {namespace} link set lo up"));
+        namespace
     }
 
     /// Starts a host at 198.18.0.`number`.
     fn start_host(&mut self, number: usize) {
-        let (lab, host) = (self.name.clone(), self.group(number));
-        run("ip", &format!("netns add {host}"));
-        run("ip", &format!("-n {host} link set lo up"));
+        let lab = self.name.clone();
+        self.start_host_at(number, &lab, Ipv4Addr::new(198, 18, 0, number.try_into().expect("a byte")));
+    }
+
+    /// Starts a host on the bridge of the namespace `lab`, which has the first address of the subnet.
+    pub fn start_host_at(&mut self, number: usize, lab: &str, address: Ipv4Addr) {
+        let (host, gateway) = (self.add_namespace(number), Ipv4Addr::from_bits(address.to_bits() & !255 | 1));
         run("ip", &format!("-n {lab} link add port{number} type veth peer name eth0 netns {host}"));
         run("ip", &format!("-n {lab} link set port{number} master bridge up"));
-        run("ip", &format!("-n {host} address add 198.18.0.{number}/24 dev eth0"));
+        run("ip", &format!("-n {host} address add {address}/24 dev eth0"));
         run("ip", &format!("-n {host} link set eth0 up"));
-        run("ip", &format!("-n {host} route add default via 198.18.0.1"));
+        run("ip", &format!("-n {host} route add default via {gateway}"));
         let directory = self.path(&format!("host{number}"));
         fs::create_dir(&directory).expect("made");
         let log = fs::File::create(directory.join("sshd.log")).expect("a log");
@@ -87,8 +101,8 @@ impl Lab {
         self.hosts.push(child);
         let until = std::time::Instant::now() + TIMEOUT;
         while !self
-            .in_lab("ssh")
-            .args([&format!("root@198.18.0.{number}"), "true"])
+            .in_namespace(lab, "ssh")
+            .args([&format!("root@{address}"), "true"])
             .output()
             .expect("ssh")
             .status
@@ -100,11 +114,11 @@ impl Lab {
         }
     }
 
-    fn in_lab(&self, program: &str) -> Command {
+    pub fn in_namespace(&self, namespace: &str, program: &str) -> Command {
         let mut command = Command::new("nsenter");
         let path = format!("{}:{}", self.path("path").display(), std::env::var("PATH").unwrap_or_default());
         command
-            .arg(format!("--net=/run/netns/{}", self.name))
+            .arg(format!("--net=/run/netns/{namespace}"))
             .args(["env", &format!("PATH={path}"), program])
             .env("STACK_CONFIG_DIR", self.path("config"))
             .env_remove("STACK_CONTEXT")
@@ -113,12 +127,15 @@ impl Lab {
         command
     }
 
-    fn stack(&self, arguments: &str) -> Output {
-        let program = programs().join("stack");
-        self.in_lab(program.to_str().expect("UTF-8")).args(arguments.split_whitespace()).output().expect("stack runs")
+    pub fn stack(&self, arguments: &str) -> Output {
+        self.client(&self.name).args(arguments.split_whitespace()).output().expect("stack runs")
     }
 
-    fn stack_ok(&self, arguments: &str) -> String {
+    pub fn client(&self, namespace: &str) -> Command {
+        self.in_namespace(namespace, programs().join("stack").to_str().expect("UTF-8"))
+    }
+
+    pub fn stack_ok(&self, arguments: &str) -> String {
         let output = self.stack(arguments);
         assert!(output.status.success(), "stack {arguments}: {}", text(&output));
         String::from_utf8(output.stdout).expect("UTF-8")
@@ -132,8 +149,8 @@ impl Drop for Lab {
             let _ = host.kill();
             let _ = host.wait();
         }
-        for number in 1..=self.hosts.len() {
-            let _ = Command::new("ip").args(["netns", "delete", &self.group(number + 10)]).output();
+        for namespace in &self.namespaces {
+            let _ = Command::new("ip").args(["netns", "delete", namespace]).output();
         }
         let _ = Command::new("ip").args(["netns", "delete", &self.name]).output();
         let groups = format!("{}-*", self.name);
@@ -151,7 +168,7 @@ fn hosts_with_sshd_become_a_cluster_with_one_command_each() {
     }
     let created = lab.stack("cluster create ssh://root@198.18.0.11 --name lab");
     assert!(created.status.success() && text(&created).matches("hint:").count() == 1, "{}", text(&created));
-    for note in ["reach this one at 198.18.0.11, by default on 4600/tcp", "between hosts is not encrypted"] {
+    for note in ["reach this one at 198.18.0.11, by default on 4600/tcp", "between hosts is encrypted"] {
         assert!(text(&created).contains(note), "{}", text(&created));
     }
     lab.stack_ok("node add ssh://root@198.18.0.12 --role controller");

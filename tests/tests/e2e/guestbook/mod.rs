@@ -7,8 +7,8 @@ use stack_testenv::namespaced::{get, text};
 use crate::releases::under_load::Application;
 use crate::{cluster, failover_cluster};
 
-const IMAGES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/e2e/guestbook/compose.yaml");
-const EXAMPLE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../examples/guestbook");
+pub const IMAGES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/e2e/guestbook/compose.yaml");
+pub const EXAMPLE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../examples/guestbook");
 
 #[test]
 fn the_rows_survive_a_kill_a_restart_and_a_redeploy() {

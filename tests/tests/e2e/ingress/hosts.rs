@@ -27,7 +27,7 @@ fn wait_for_status(cluster: &NamespacedCluster, expected: &[&str]) {
 
 #[test]
 fn an_output_firewall_that_blocks_the_proxy_is_named_with_its_remedy() {
-    let cluster = cluster(2, 1, &[]);
+    let cluster = crate::unencrypted(cluster(2, 1, &[]));
     deploy_ok(&cluster, &site("one"));
     let nft = |rules: &str| on_host(&cluster, "node2", &["nft", rules]).unwrap();
     let wall = "table inet wall { chain out { type filter hook output priority 0; meta skuid 0 accept; oifname \"stack*\" drop; }; }";
