@@ -1,9 +1,12 @@
 //! Pure. The volumes that depend on one node, and those that a stack has left on its nodes.
 
+use std::borrow::Cow;
+
 use stack_model::{NodeId, ServiceKey, Slot, StackName};
-use stack_planner::State;
 use stack_planner::volumes::copies::{deployed_users, irreplaceable, names};
+use stack_planner::volumes::{VolumeKind, host_paths};
 use stack_planner::volumes::{inventory, is_host_path, is_shipped, spec, templates, versions};
+use stack_planner::{Service, State};
 
 /// The volumes that the removal of a node would lose data of.
 pub fn only_on(state: &State, node: NodeId) -> impl Iterator<Item = &str> {
@@ -48,4 +51,16 @@ pub fn left_by<'a>(state: &'a State, stack: &'a StackName) -> impl Iterator<Item
         .iter()
         .filter(|(name, volume)| !is_host_path(name) && volume.services().any(|key| key.stack == *stack));
     of_stack.map(|(name, _)| name.as_str()).filter(|name| deployed_users(state, name).is_empty())
+}
+
+/// A directory on another host that the slot's last task wrote to, if the new task does not start there.
+#[must_use]
+pub fn left_path<'a>(state: &State, service: &'a Service, slot: Slot, node: NodeId) -> Option<(Cow<'a, str>, NodeId)> {
+    let Slot::Replica(replica) = slot else { return None };
+    host_paths(&service.task_spec).find_map(|path| {
+        let volume =
+            state.volumes.get(path.as_ref()).filter(|found| found.kind != VolumeKind::HostPath { is_local: false })?;
+        let previous = volume.node_of_replica(replica).filter(|previous| state.nodes.contains_key(previous))?;
+        (previous != node).then_some((path, previous))
+    })
 }

@@ -174,7 +174,7 @@ pub(crate) fn withhold(document: &mut IngressDocument, mut names: BTreeSet<Strin
 }
 
 fn older_tasks(state: &State, stack: &StackName, earlier: &[EarlierRoutes], route: &IngressRoute) -> Vec<OlderTasks> {
-    earlier.iter().filter_map(|earlier| earlier.for_route(state, stack, route)).collect()
+    earlier.iter().filter_map(|earlier| crate::earlier_routes::older_tasks(earlier, state, stack, route)).collect()
 }
 
 /// The pages of the names that have routes.

@@ -1,13 +1,13 @@
 //! Pure. What a user's rollback restores.
 
-use stack_model::release::ReleaseOutcome;
-use stack_model::{FileKind, ServiceName, StackSpec};
+use stack_model::release::{ReleaseOutcome, RolloutAction};
+use stack_model::{FileKind, ServiceName, StackName, StackSpec};
 use stack_planner::release::Release;
 use stack_planner::release::failed_jobs::{has_only_failed_at, is_same_job};
 use stack_planner::release::history::Version;
-use stack_planner::release::rollback::{Scope, Target};
+use stack_planner::release::rollback::{Choice, Scope, Target, choose, of_latest};
 use stack_planner::rollout::verdict::late_evidence;
-use stack_planner::{Stack, State};
+use stack_planner::{Command, Stack, State};
 
 /// The stack, with the services of its releases that have turned out never to work.
 #[must_use]
@@ -81,4 +81,21 @@ pub fn restored(stack: &Stack, scope: Scope<'_>, target: &Target) -> Option<Stac
         }
     }
     Some(spec)
+}
+
+/// The command for an operator's action. `None` if it would repeat an abort.
+#[must_use]
+pub fn rollout_command(
+    state: &State,
+    name: StackName,
+    action: RolloutAction,
+    expected: Option<u64>,
+) -> Option<Command> {
+    let stack = state.stacks.get(&name).filter(|stack| action == RolloutAction::Abort && !stack.removing);
+    let latest = stack.and_then(Stack::latest_release).map(|(version, _)| version.revision);
+    let release = expected.or(latest);
+    if release == latest && matches!(stack.and_then(|stack| choose(stack, Scope::Latest)), Some(Choice::Repeated(_))) {
+        return None;
+    }
+    Some(Command::Rollout { stack: name, action, release, target: stack.and_then(|stack| of_latest(state, stack)) })
 }

@@ -167,29 +167,4 @@ impl Plan {
     pub fn is_empty(&self) -> bool {
         self.changes.is_empty()
     }
-
-    /// The number of tasks that the plan starts and stops.
-    #[must_use]
-    pub fn starts_and_stops(&self) -> (usize, usize) {
-        self.changes.iter().fold((0, 0), |(starts, stops), change| match change {
-            Change::StartTask { .. } => (starts + 1, stops),
-            Change::StopTask { .. } => (starts, stops + 1),
-            Change::ReplaceLostTask { .. } => (starts + 1, stops + 1),
-            Change::LaunchTask { .. }
-            | Change::ReleaseTask { .. }
-            | Change::ForgetTask { .. }
-            | Change::OpenGate { .. }
-            | Change::SetUpdate { .. }
-            | Change::RollBack { .. }
-            | Change::SetUnplaced { .. }
-            | Change::ForgetService { .. }
-            | Change::StopWaitingForHosts { .. }
-            | Change::DecideRelease { .. }
-            | Change::FireSchedule { .. }
-            | Change::EndRun { .. }
-            | Change::EndMove { .. }
-            | Change::MoveVolumes { .. }
-            | Change::ForgetStack { .. } => (starts, stops),
-        })
-    }
 }

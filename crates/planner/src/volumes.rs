@@ -40,7 +40,8 @@ pub mod unverified;
 pub mod writers;
 
 pub use mounts::{
-    Access, accesses, device, is_host_path, is_shipped, is_unwritten, services, spec, tasks, users, versions,
+    Access, accesses, device, host_paths, is_host_path, is_shipped, is_unwritten, services, spec, tasks, users,
+    versions,
 };
 pub(crate) use mounts::{
     excludes_overlap, has_anonymous, has_local_data, has_one_writer, is_alone, is_sole_writer, is_waiting,

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use stack_impact::earlier_routes::older_tasks;
 use stack_impact::restored;
 use stack_impact::stalled::is_stalled;
 use stack_model::alert::{AlertKind, Consequence, Severity};
@@ -113,7 +114,7 @@ fn former_logins<'a>(state: &'a State, stack: &'a StackName) -> impl Iterator<It
     let routes =
         state.ingress.of_stack(stack).flat_map(|(_, routed)| routed.routes.iter().map(move |one| (routed, one)));
     routes.filter_map(move |(routed, new)| {
-        let in_force = || routed.earlier.iter().find(|one| one.are_in_force)?.for_route(state, stack, new);
+        let in_force = || older_tasks(routed.earlier.iter().find(|one| one.are_in_force)?, state, stack, new);
         let old = routed.predecessor(new).map(|old| old.route.clone()).or_else(|| Some(in_force()?.route))?;
         (has_login(&old) && login(&old) != login(new))
             .then(|| format!("{} may keep its former login until the new version serves it", new.url()))

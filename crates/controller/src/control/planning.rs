@@ -38,7 +38,7 @@ impl Step for Planning {
                 plan.wake_at.map(|at| at.since(now).to_duration().max(Duration::from_millis(1))),
             ));
         }
-        let (changes, (starts, stops)) = (plan.changes.len() as u64, plan.starts_and_stops());
+        let (changes, (starts, stops)) = (plan.changes.len() as u64, stack_impact::plans::starts_and_stops(&plan));
         let applied = store.propose(&Command::Commit { plan }).await?;
         metrics.changes.inc_by(changes.saturating_sub(u64::from(applied.skipped)));
         tracing::info!(changes, starts, stops, skipped = applied.skipped, "committed a plan");

@@ -65,7 +65,8 @@ pub(super) fn route_views(state: &State, stack: Option<&str>, proxies: &[ProxyVi
         let wildcard = awaited.get(route.host.as_str()).map(ToString::to_string);
         let wildcard = wildcard.or_else(|| withheld.get(&route.host).cloned());
         let in_force = routed.earlier.iter().find(|earlier| earlier.are_in_force && route.port.is_some());
-        let older = in_force.and_then(|earlier| earlier.for_route(state, &key.stack, route));
+        let older =
+            in_force.and_then(|earlier| stack_impact::earlier_routes::older_tasks(earlier, state, &key.stack, route));
         let older = older.map(|older| older.route.upstream(key)).filter(|old| *old != upstream);
         RouteView {
             refused: accepts.is_some_and(|accepts| !accepts || was_refused),

@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
 use stack_api::views::{Difference, PlanAction, PlanView, ResolvedImage, ServicePlan, UnplacedView};
+use stack_impact::host_volumes::left_path;
 use stack_model::ingress::{IngressRoute, serving_route_as};
 use stack_model::shipping::RelativeMount;
 use stack_model::spec::{ServiceSpec, StackSpec};
 use stack_model::{Contents, NodeId, ServiceKey, ServiceName, Slot, StackName, TaskFile, TaskId, TaskSpec, Timestamp};
-use stack_planner::volumes::location::left_path;
 use stack_planner::{Change, Command, Entry, Ids, NewTask, Rejected, Service, State};
 
 use super::ingress_checks::routes_of;

@@ -5,12 +5,13 @@ use std::collections::BTreeSet;
 use stack_api::ErrorCode;
 use stack_api::releases::{LockRequest, ReleaseView, RolloutRequest};
 use stack_api::views::{Written, WrittenWithWarnings};
+use stack_impact::rollback::rollout_command;
 use stack_impact::stalled::is_stalled;
 use stack_model::node::PROTOCOL_0_3;
 use stack_model::release::RolloutAction;
 use stack_model::{Contents, ServiceKey, ServiceName, Slot, StackName, StackSpec, Task};
 use stack_planner::release::ReleaseOptions;
-use stack_planner::release::rollback::{effective_target, rollout_command};
+use stack_planner::release::rollback::effective_target;
 use stack_planner::rollout::verdict::{Evaluation, evaluate};
 use stack_planner::{Command, Service, Stack, State, is_current};
 

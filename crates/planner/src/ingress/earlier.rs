@@ -4,11 +4,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
-use stack_model::ingress::{IngressRoute, OlderTasks, serving_route};
-use stack_model::{ContentId, ServiceKey, StackName, Task, TaskId};
+use stack_model::ingress::IngressRoute;
+use stack_model::{ContentId, ServiceKey, Task, TaskId};
 
-use super::handover::{is_updated, kind};
-use super::redirects::{final_route, keep_local_redirects, redirected_to};
+use super::handover::is_updated;
+use super::redirects::{final_route, keep_local_redirects};
 use super::{Ingress, RoutedService};
 use crate::rollout::is_current;
 use crate::state::{Service, State};
@@ -92,30 +92,6 @@ impl EarlierRoutes {
     pub(super) fn find_tasks(&mut self, tasks: &[&Task]) {
         self.tasks =
             tasks.iter().filter(|task| self.versions.contains(&task.spec_version)).map(|task| task.id).collect();
-    }
-
-    /// How its tasks get the requests of a present route.
-    #[must_use]
-    pub fn for_route(&self, state: &State, stack: &StackName, new: &IngressRoute) -> Option<OlderTasks> {
-        let routes = self.routes.iter().filter(|old| old.port.is_some() && kind(old) == kind(new));
-        let visited = |host| final_route(self.routes.iter().filter(|old| kind(old) == kind(new)), host, &new.path);
-        let redirected = || {
-            let present: Vec<_> = state.ingress.of_stack(stack).flat_map(|(_, routed)| &routed.routes).collect();
-            let hosts: Vec<_> = redirected_to(&present, self.routes.iter(), new).collect();
-            let mut all = [new.host.as_str()].into_iter().chain(hosts.iter().copied());
-            hosts
-                .iter()
-                .find_map(|host| visited(*host))
-                .or_else(|| all.find_map(|host| serving_route(routes.clone(), host, &new.path)))
-        };
-        let route = visited(new.host.as_str()).or_else(redirected).cloned().or_else(|| {
-            // The address is new, but the protocol of the port is known.
-            let known = routes.clone().find(|old| old.port == new.port)?;
-            Some(new.clone().with_transport_of(known))
-        })?;
-        let backend_ca =
-            route.options.backend_ca.as_ref().and_then(|name| state.contents.get(self.roots.get(name)?)).cloned();
-        Some(OlderTasks { tasks: self.tasks.clone(), route, backend_ca })
     }
 }
 

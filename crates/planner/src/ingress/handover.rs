@@ -64,7 +64,7 @@ pub struct Predecessor {
 }
 
 /// What the proxy must know before it has chosen a task.
-pub(super) fn kind(route: &IngressRoute) -> [bool; 3] {
+pub fn kind(route: &IngressRoute) -> [bool; 3] {
     [route.is_tcp(), route.tls == Tls::Passthrough, route.options.proxy_protocol]
 }
 

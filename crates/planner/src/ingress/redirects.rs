@@ -12,7 +12,7 @@ pub fn redirect_target(route: &IngressRoute) -> Option<&str> {
 }
 
 /// The route to tasks that the visitors of an address end at. `*` does not count as a target, which may be any other site.
-pub(super) fn final_route<'a>(
+pub fn final_route<'a>(
     routes: impl Iterator<Item = &'a IngressRoute> + Clone,
     host: &str,
     path: &str,
@@ -26,7 +26,7 @@ pub(super) fn final_route<'a>(
 }
 
 /// The host names of `routes` and of `former` ones whose visitors `routes` redirect to the address of `target`.
-pub(super) fn redirected_to<'a, 'b: 'a>(
+pub fn redirected_to<'a, 'b: 'a>(
     routes: &'a [&'b IngressRoute],
     former: impl Iterator<Item = &'b IngressRoute>,
     target: &'a IngressRoute,

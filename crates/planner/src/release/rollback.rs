@@ -10,11 +10,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use stack_model::node::PROTOCOL_0_4;
-use stack_model::release::{ReleaseKind, ReleaseOutcome, RolloutAction};
-use stack_model::{ServiceName, ServiceSpec, StackName, StackSpec};
+use stack_model::release::{ReleaseKind, ReleaseOutcome};
+use stack_model::{ServiceName, ServiceSpec, StackSpec};
 
 use self::candidates::{History, Released};
-use crate::command::Command;
 use crate::release::Release;
 use crate::release::history::{Version, definition, is_same_service, with_counts_of};
 use crate::release::overlay::Overlay;
@@ -256,7 +255,7 @@ fn replicas(stack: &Stack, history: &History<'_>, target: &Released<'_>) -> BTre
 }
 
 /// The target for [`Scope::Latest`], if all controllers can read it.
-fn of_latest(state: &State, stack: &Stack) -> Option<Target> {
+pub fn of_latest(state: &State, stack: &Stack) -> Option<Target> {
     match choose(stack, Scope::Latest).filter(|_| state.controllers_support(PROTOCOL_0_4))? {
         Choice::Restore(target) => Some(target),
         Choice::Repeated(_) | Choice::Ambiguous(_) => None,
@@ -284,23 +283,6 @@ pub(crate) fn of_failed(state: &State, stack: &Stack, failed: Option<&ServiceNam
     };
     target.replicas.extend(stack.spec.services.keys().filter(is_scaled_away).map(|name| (name.clone(), 0)));
     Some(target)
-}
-
-/// The command for an operator's action. `None` if it would repeat an abort.
-#[must_use]
-pub fn rollout_command(
-    state: &State,
-    name: StackName,
-    action: RolloutAction,
-    expected: Option<u64>,
-) -> Option<Command> {
-    let stack = state.stacks.get(&name).filter(|stack| action == RolloutAction::Abort && !stack.removing);
-    let latest = stack.and_then(Stack::latest_release).map(|(version, _)| version.revision);
-    let release = expected.or(latest);
-    if release == latest && matches!(stack.and_then(|stack| choose(stack, Scope::Latest)), Some(Choice::Repeated(_))) {
-        return None;
-    }
-    Some(Command::Rollout { stack: name, action, release, target: stack.and_then(|stack| of_latest(state, stack)) })
 }
 
 /// What an abort or a failed atomic release restores, given the target in its command.

@@ -8,7 +8,7 @@ use stack_model::node::PROTOCOL_0_4;
 use stack_model::{Availability, NodeId, Readiness, ServiceKey, Slot, Task, TaskSpec};
 
 use super::groups::{self, Member};
-use super::mounts::{Access, accesses, has_anonymous, host_paths, is_alone, is_unwritten, may_become_bound};
+use super::mounts::{Access, accesses, has_anonymous, is_alone, is_unwritten, may_become_bound};
 use super::record::{Volume, VolumeKind};
 use super::{anonymous, carrying, copies, tracking};
 use crate::names::node_name;
@@ -373,18 +373,6 @@ pub fn elsewhere(state: &State, name: &str, node: NodeId) -> BTreeSet<String> {
     let users = copies::deployed_users(state, name).into_iter();
     let needed = users.flat_map(|(key, service, slot)| volumes_of(state, key, service, slot));
     needed.filter(|anchor| anchor.node != node && anchor.name != name).map(|anchor| anchor.name.into_owned()).collect()
-}
-
-/// A directory on another host that the slot's last task wrote to, if the new task does not start there.
-#[must_use]
-pub fn left_path<'a>(state: &State, service: &'a Service, slot: Slot, node: NodeId) -> Option<(Cow<'a, str>, NodeId)> {
-    let Slot::Replica(replica) = slot else { return None };
-    host_paths(&service.task_spec).find_map(|path| {
-        let volume =
-            state.volumes.get(path.as_ref()).filter(|found| found.kind != VolumeKind::HostPath { is_local: false })?;
-        let previous = volume.node_of_replica(replica).filter(|previous| state.nodes.contains_key(previous))?;
-        (previous != node).then_some((path, previous))
-    })
 }
 
 impl Anchor<'_> {

@@ -155,7 +155,7 @@ pub fn accesses(spec: &TaskSpec, slot: Slot) -> impl Iterator<Item = Access<'_>>
 }
 
 /// The host paths that a task or its sidecars write to.
-pub(crate) fn host_paths(spec: &TaskSpec) -> impl Iterator<Item = Cow<'_, str>> {
+pub fn host_paths(spec: &TaskSpec) -> impl Iterator<Item = Cow<'_, str>> {
     let all = accesses(spec, Slot::Replica(1));
     all.filter(|access| access.writes && access.volume.is_none()).map(|access| access.name)
 }

@@ -198,7 +198,7 @@ impl Volume {
         self.nodes().into_iter().chain(self.moving().map(|moving| moving.to)).collect()
     }
 
-    pub(crate) fn node_of_replica(&self, replica: u32) -> Option<NodeId> {
+    pub fn node_of_replica(&self, replica: u32) -> Option<NodeId> {
         self.usages().find(|(_, usage)| usage.replicas.contains(&replica)).map(|(node, _)| node)
     }
 

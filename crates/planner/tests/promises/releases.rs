@@ -1,12 +1,13 @@
 //! Every release gets one outcome, and a rollback restores a release that worked.
 
+use stack_impact::rollback::rollout_command;
 use stack_model::lifecycle::{Dependency, DependencyCondition};
 use stack_model::release::ReleaseOutcome::{Failed, InProgress, RolledBack, Succeeded, Superseded};
 use stack_model::release::{ReleaseKind, ReleaseOutcome, RolloutAction};
 use stack_model::spec::FailureAction;
 use stack_model::{Content, ContentId, FileKind, Milliseconds, Phase, SharedFile, StackSpec};
 use stack_planner::release::ReleaseOptions;
-use stack_planner::release::rollback::{Scope, rollout_command};
+use stack_planner::release::rollback::Scope;
 use stack_planner::rollout::verdict::{Evaluation, evaluate};
 use stack_planner::{Applied, Command, Rejected, Stack};
 use stack_testkit::cluster::{Cluster, rollback_of};

@@ -175,7 +175,7 @@ fn a_task_returns_to_its_bind_mounts_while_the_host_has_room() {
     let left = |cluster: &Cluster| {
         let slot = stack_model::Slot::Replica(1);
         let found =
-            stack_planner::volumes::location::left_path(&cluster.state, cluster.service("shop/db"), slot, node(other));
+            stack_impact::host_volumes::left_path(&cluster.state, cluster.service("shop/db"), slot, node(other));
         found.map(|(path, previous)| (path.into_owned(), previous))
     };
     assert_eq!(left(&cluster), Some(("/srv/db".to_owned(), node(home))));

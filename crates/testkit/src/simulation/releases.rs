@@ -9,7 +9,7 @@ use stack_model::{Availability, DesiredState, Milliseconds, NodeId, Phase, Servi
 use stack_planner::ingress::IngressChange;
 use stack_planner::ingress::certificates::{CertificateChange, Issuer};
 use stack_planner::release::history::Version;
-use stack_planner::release::rollback::{self, Scope};
+use stack_planner::release::rollback::Scope;
 use stack_planner::release::{Release, ReleaseOptions};
 use stack_planner::rollout::verdict::{Evaluation, evaluate};
 use stack_planner::{Change, Command, Plan, Rollout, State, is_current};
@@ -32,7 +32,9 @@ impl World {
             3..=7 => return self.node_command(node, Some(Availability::Active)),
             8..=13 => {
                 let action = self.dice.pick(&actions).copied().unwrap_or(RolloutAction::Resume);
-                let Some(command) = rollback::rollout_command(&self.state, stack, action, None) else { return Ok(()) };
+                let Some(command) = stack_impact::rollback::rollout_command(&self.state, stack, action, None) else {
+                    return Ok(());
+                };
                 command
             }
             14 => Command::SetLock { stack, reason: Some("maintenance".to_owned()) },

@@ -179,7 +179,7 @@ impl Team {
     }
 
     fn control(&mut self, action: RolloutAction) -> Result<(), String> {
-        let command = rollback::rollout_command(&self.cluster.state, stack_name("app"), action, None);
+        let command = stack_impact::rollback::rollout_command(&self.cluster.state, stack_name("app"), action, None);
         command.map_or(Ok(()), |command| self.cluster.apply(command).map(drop).map_err(|rejected| rejected.to_string()))
     }
 
