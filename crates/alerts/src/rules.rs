@@ -9,6 +9,7 @@ mod paths;
 mod ports;
 mod releases;
 mod services;
+mod upgrade;
 
 use std::collections::BTreeMap;
 
@@ -115,6 +116,7 @@ pub fn find(state: &State, now: Timestamp) -> Vec<Finding> {
         .chain(ports::find(state))
         .chain(services::find(state, now))
         .chain(data::find(state, now))
+        .chain(upgrade::find(state))
         .chain(copies::find(state));
     findings.extend(all.chain(certificates::find(state, now)).map(|found| (found.problem.key.clone(), found)));
     releases::add(state, now, &mut findings);

@@ -31,6 +31,7 @@ pub mod standby;
 pub mod task_log;
 pub mod tasks;
 pub mod token;
+pub mod upgrades;
 pub mod usage_history;
 pub mod views;
 pub mod volumes;

@@ -68,7 +68,7 @@ pub use self::table::*;
 
 /// All routes, in the order of the document.
 pub fn all() -> impl Iterator<Item = &'static Route> {
-    GENERAL.iter().chain(OF_TASKS).chain(OF_CHANGES).chain(OF_ACCESS).chain(OF_MONITORING)
+    GENERAL.iter().chain(OF_TASKS).chain(OF_CHANGES).chain(OF_ACCESS).chain(OF_UPGRADES).chain(OF_MONITORING)
 }
 
 /// The path with its `{names}` replaced in order, each percent-encoded.

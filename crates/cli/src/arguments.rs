@@ -9,6 +9,7 @@ mod ingress;
 mod monitoring;
 mod releases;
 mod tasks;
+pub mod upgrades;
 mod volumes;
 
 use std::net::SocketAddr;

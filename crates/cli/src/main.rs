@@ -13,6 +13,7 @@ mod origin;
 mod output;
 mod progress;
 mod prompt;
+mod release_files;
 mod remote;
 mod request;
 mod ssh_agents;

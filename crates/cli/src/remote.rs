@@ -1,17 +1,20 @@
 //! Installs hosts over ssh: copies the binaries, runs the installer and joins the cluster. Uses the user's ssh client,
 //! keys and configuration.
 
+pub mod upgrade;
+
 use std::ffi::OsString;
 use std::fs::File;
 use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+use stack_model::upgrade::PROGRAMS;
+
 use crate::failure::{ExitCode, Failure};
 
 /// The script that runs on the host.
 const SCRIPT: &str = include_str!("remote/install.sh");
-const PROGRAMS: [&str; 5] = ["stack", "stackd", "stack-shim", "stack-tunnel", "stack-proxy"];
 /// The files that `deploy/install` installs in addition to the binaries.
 const FILES: [(&str, &str); 6] = [
     ("install", include_str!("../../../deploy/install")),
@@ -83,10 +86,15 @@ fn command_line(architecture: &str, task: &Task) -> String {
         Task::Join { arguments, .. } => ("join", arguments.iter().collect()),
         Task::Create { operator, arguments } => ("create", std::iter::once(operator).chain(arguments).collect()),
     };
+    as_root(SCRIPT, [architecture, name].into_iter().chain(words.into_iter().map(String::as_str)))
+}
+
+/// Pure. A command line that runs a script as root.
+fn as_root<'a>(script: &str, arguments: impl IntoIterator<Item = &'a str>) -> String {
     // Non-root users run it with `sudo -n`, because the connection has no terminal for a password prompt.
     let as_root = r#"if [ "$(id -u)" = 0 ]; then exec sh -c "$@"; else exec sudo -n sh -c "$@"; fi"#;
-    let mut line = format!("exec sh -c {} sh {} sh {}", quoted(as_root), quoted(SCRIPT), quoted(architecture));
-    for word in std::iter::once(name).chain(words.into_iter().map(String::as_str)) {
+    let mut line = format!("exec sh -c {} sh {} sh", quoted(as_root), quoted(script));
+    for word in arguments {
         line.push(' ');
         line.push_str(&quoted(word));
     }
@@ -94,7 +102,7 @@ fn command_line(architecture: &str, task: &Task) -> String {
 }
 
 /// The CPU architecture of a binary, in `uname -m` notation.
-fn architecture_of(program: &Path) -> std::io::Result<Option<&'static str>> {
+pub fn architecture_of(program: &Path) -> std::io::Result<Option<&'static str>> {
     let mut header = [0; 20];
     File::open(program)?.read_exact(&mut header)?;
     Ok(match (&header[..4], u16::from_le_bytes([header[18], header[19]])) {
@@ -146,12 +154,7 @@ fn write_archive(to: impl Write, programs: &Path) -> std::io::Result<()> {
     archive.into_inner()?.flush()
 }
 
-/// Installs the binaries on a host, starts the daemon and runs `task`. Returns the task's output.
-///
-/// # Errors
-/// Fails if ssh cannot reach the host or a remote step fails. The details are already on stderr.
-pub fn set_up(target: &Target, from: Option<PathBuf>, task: &Task) -> Result<String, Failure> {
-    let (programs, architecture) = find_programs(from)?;
+fn spawn_ssh(target: &Target, line: &str) -> Result<std::process::Child, Failure> {
     let mut arguments: Vec<OsString> = Vec::new();
     if let Some(port) = target.port {
         arguments.extend(["-p".into(), port.to_string().into()]);
@@ -159,13 +162,22 @@ pub fn set_up(target: &Target, from: Option<PathBuf>, task: &Task) -> Result<Str
     if let Some(user) = &target.user {
         arguments.extend(["-l".into(), user.into()]);
     }
-    let mut ssh = Command::new("ssh")
+    Command::new("ssh")
         .args(arguments)
-        .args(["-o", "ServerAliveInterval=15", "--", &target.host, &command_line(architecture, task)])
+        .args(["-o", "ServerAliveInterval=15", "--", &target.host, line])
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .spawn()
-        .map_err(|error| Failure::new(ExitCode::Failed, format!("cannot run ssh: {error}")))?;
+        .map_err(|error| Failure::new(ExitCode::Failed, format!("cannot run ssh: {error}")))
+}
+
+/// Installs the binaries on a host, starts the daemon and runs `task`. Returns the task's output.
+///
+/// # Errors
+/// Fails if ssh cannot reach the host or a remote step fails. The details are already on stderr.
+pub fn set_up(target: &Target, from: Option<PathBuf>, task: &Task) -> Result<String, Failure> {
+    let (programs, architecture) = find_programs(from)?;
+    let mut ssh = spawn_ssh(target, &command_line(architecture, task))?;
     let token = if let Task::Join { token, .. } = task { token.as_str() } else { "" };
     let sent = ssh.stdin.take().map_or(Ok(()), |mut input| {
         writeln!(input, "{token}")?;

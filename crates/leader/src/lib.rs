@@ -5,6 +5,7 @@
 pub mod backups;
 pub mod images;
 pub mod liveness;
+pub mod upgrade;
 
 use stack_model::{Milliseconds, Timestamp};
 

@@ -32,6 +32,7 @@ mod stamp;
 pub mod swarm;
 pub mod task;
 pub mod time;
+pub mod upgrade;
 pub mod validation;
 
 pub use assignment::{AssignedTask, Assignment, DesiredState, RegistryCredential};

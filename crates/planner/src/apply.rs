@@ -110,6 +110,10 @@ fn execute(state: &mut State, entry: Entry, command: Command) -> Result<Applied,
             let is_changed = crate::alerts::change(state, change, entry.by.as_ref())?;
             Ok(if is_changed { changed(state) } else { unchanged(state) })
         }
+        Command::ChangeUpgrade { change } => match change.apply(&mut state.upgrade, state.revision, state.time) {
+            Ok(is_changed) => Ok(if is_changed { changed(state) } else { unchanged(state) }),
+            Err([action, reason]) => Err(Rejected::NotPossible { action: action.into(), reason: reason.into() }),
+        },
         Command::Audit { entries } => {
             entries.into_iter().for_each(|entry| state.audit.append(entry));
             Ok(changed(state))

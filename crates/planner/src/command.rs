@@ -283,6 +283,8 @@ pub enum Command {
     Audit { entries: Vec<AuditEntry> },
     /// Changes alerts, their receivers or their silences.
     ChangeAlerts { change: AlertChange },
+    /// Begins, advances or ends an upgrade of the programs of the hosts.
+    ChangeUpgrade { change: stack_model::upgrade::UpgradeChange },
     /// Changes the settings of the ingress.
     ChangeIngress { change: IngressChange },
     /// Records a step of the leader in obtaining a certificate.
@@ -363,6 +365,7 @@ impl Command {
             Self::ChangeAccess { .. } => "change_access",
             Self::Audit { .. } => "audit",
             Self::ChangeAlerts { .. } => "change_alerts",
+            Self::ChangeUpgrade { .. } => "change_upgrade",
             Self::ChangeIngress { .. } => "change_ingress",
             Self::ChangeCertificate { .. } => "change_certificate",
             Self::CreateFile { .. } => "create_file",

@@ -68,6 +68,7 @@ impl Command {
                 needs(if target.is_some() { PROTOCOL_0_4 } else { PROTOCOL_0_3 }, "controlling rollouts")
             }
             Self::SetEncryption { encrypted: _, networks: _ } => needs(PROTOCOL_0_4, "converting networks"),
+            Self::ChangeUpgrade { change: _ } => needs(PROTOCOL_0_4, "upgrades by one command"),
             Self::SetLock { stack: _, reason: _ } => needs(PROTOCOL_0_3, "locking stacks"),
             Self::Rebalance { moves: _, node_timeout: _ } => REBALANCING,
             Self::RunJob { service: _ } => needs(PROTOCOL_0_3, "scheduled jobs"),
@@ -227,6 +228,12 @@ impl State {
     #[must_use]
     pub fn outdated_controller(&self, required: MinProtocol) -> Option<&Node> {
         let mut controllers = self.controllers.keys().filter_map(|id| self.nodes.get(id));
-        controllers.find(|node| node.description.protocol < required.version)
+        controllers.find(|node| node.description.protocol.min(self.max_protocol()) < required.version)
+    }
+
+    /// Until an upgrade is confirmed, the log stays readable for the programs that it has replaced.
+    #[must_use]
+    pub fn max_protocol(&self) -> u32 {
+        self.upgrade.as_ref().map_or(u32::MAX, |upgrade| upgrade.plan.protocol)
     }
 }

@@ -99,6 +99,7 @@ pub struct State {
     pub access: Access,
     pub audit: AuditLog,
     pub alerts: Arc<Alerts>,
+    pub upgrade: Option<Arc<stack_model::upgrade::Upgrade>>,
     /// The highest VNI of any removed network, so that it is not reused soon.
     pub last_vni: u32,
     /// The hosts that keep addresses in quarantine, each with the revision that it must acknowledge.
@@ -317,6 +318,12 @@ impl State {
         self.nodes.get(&node).is_some_and(|node| node.readiness == Readiness::Ready) && !self.is_pending(node)
     }
 
+    /// Whether an upgrade restarts the daemon of a node, whose tasks keep running.
+    #[must_use]
+    pub fn is_restarting(&self, node: NodeId, now: Timestamp) -> bool {
+        self.upgrade.as_ref().is_some_and(|upgrade| upgrade.is_restarting(node, now))
+    }
+
     /// The running tasks with [`Task::newer`].
     pub fn newer_tasks(&self) -> impl Iterator<Item = &Task> {
         self.newer.iter().filter_map(|id| self.tasks.get(id)).filter(|task| task.is_active())
@@ -352,7 +359,7 @@ impl State {
     #[must_use]
     pub fn controllers_support(&self, protocol: u32) -> bool {
         let knows = |id: &NodeId| self.nodes.get(id).is_some_and(|node| node.description.protocol >= protocol);
-        self.controllers.keys().all(knows)
+        protocol <= self.max_protocol() && self.controllers.keys().all(knows)
     }
 
     /// Whether a node and every controller support at least this protocol.

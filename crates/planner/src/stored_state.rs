@@ -94,6 +94,8 @@ pub(crate) struct StoredState {
     audit: AuditLog,
     #[serde(default, skip_serializing_if = "Alerts::is_untouched")]
     alerts: Arc<Alerts>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    upgrade: Option<Arc<stack_model::upgrade::Upgrade>>,
     #[serde(default)]
     last_vni: u32,
     #[serde(default, skip_serializing_if = "OrdMap::is_empty")]
@@ -147,6 +149,7 @@ impl TryFrom<StoredState> for State {
             access: stored.access,
             audit: stored.audit,
             alerts: stored.alerts,
+            upgrade: stored.upgrade,
             last_vni: stored.last_vni,
             stale_hosts: stored.stale_hosts,
             retired_networks: stored.retired_networks,
@@ -206,6 +209,7 @@ impl From<State> for StoredState {
             access: state.access,
             audit: state.audit,
             alerts: state.alerts,
+            upgrade: state.upgrade,
             last_vni: state.last_vni,
             stale_hosts: state.stale_hosts,
             retired_networks: state.retired_networks,

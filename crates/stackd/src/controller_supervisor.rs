@@ -121,6 +121,7 @@ impl Daemon {
             handle(operations::HOST_CONFIRM_UPGRADE, recovery::confirm_upgrade),
         ]);
         let own = own.with_state(Arc::clone(self)).merge(crate::ingress::routes(served.ingress.clone()));
+        let own = own.merge(crate::upgrade::routes(self));
         router = router.merge(guard::protect(own, routes::HOST_LEAVE, service.clone()));
         let networks = served.networks.clone();
         let engine = self.engine.clone();

@@ -69,7 +69,7 @@ pub type Failure = Box<dyn Error + Send + Sync>;
 pub enum Ending {
     /// The daemon was asked to stop.
     Final,
-    /// The host's identity changed, so the daemon restarts.
+    /// The host's identity or programs changed, so the daemon restarts.
     Restart,
 }
 
@@ -152,6 +152,7 @@ pub async fn run(configuration: Configuration) -> Result<Ending, Failure> {
     make(&configuration.state_directory, 0o700)?;
     make(&configuration.run_directory, 0o755)?;
     let _lock = state_directory::open(&configuration.state_directory, &configuration.encryption_at_rest).await?;
+    crate::upgrade::adopt();
     let engine = Engine::open(EngineConfig {
         containers: ContainersConfig {
             root: configuration.state_directory.clone(),

@@ -30,6 +30,7 @@ mod sharing;
 mod shutdown;
 mod state_directory;
 mod switch;
+mod upgrade;
 
 use std::process::ExitCode;
 
@@ -43,6 +44,9 @@ use daemon::Ending;
 
 fn main() -> ExitCode {
     stack_program::use_builtin_nss();
+    if let Some(code) = upgrade::run_instead_of_daemon() {
+        return code;
+    }
     let configuration = match Configuration::read(Arguments::parse()) {
         Ok(configuration) => configuration,
         Err(error) => return fail(&error),
@@ -74,10 +78,10 @@ fn main() -> ExitCode {
     }
 }
 
-/// Re-executes this program. Returns only on failure.
+/// Re-executes this program, or the new one of an upgrade. Returns only on failure.
 fn restart_daemon() -> std::io::Error {
     use std::os::unix::process::CommandExt as _;
-    let program = std::env::current_exe().ok().filter(|path| path.exists());
+    let program = upgrade::trial_program().or_else(|| std::env::current_exe().ok().filter(|path| path.exists()));
     let mut arguments = std::env::args_os();
     let name = arguments.next();
     let mut command = std::process::Command::new(program.unwrap_or_else(|| "/proc/self/exe".into()));

@@ -182,6 +182,7 @@ pub async fn removed(State(daemon): State<Arc<Daemon>>) -> Json<()> {
 
 /// Removes the pre-upgrade backups of the state files.
 pub async fn confirm_upgrade(State(daemon): State<Arc<Daemon>>) -> Result<Json<bool>, Failure> {
+    crate::upgrade::remove_leftovers().await;
     format::confirm(&daemon.configuration.state_directory).map(Json).map_err(|error| internal(&error))
 }
 

@@ -8,6 +8,7 @@ use stack_model::access::{Grant, Right};
 use stack_model::alert::{AlertReceiver, AlertSettings};
 use stack_model::audit::AuditEntry;
 use stack_model::ingress::{DnsSettings, IngressSettings};
+use stack_model::upgrade::{HostPhase, Programs};
 use stack_model::{HostState, Report};
 
 use super::{Caller, Permission, Route};
@@ -59,6 +60,9 @@ use crate::standby::{
 use crate::tasks::usage::{HostUsage, NodeUsage};
 use crate::tasks::{
     AttachRequest, Ended, ExecRequest, ForwardRequest, HostRunRequest, PathQuery, PathView, PutFilesQuery, RunRequest,
+};
+use crate::upgrades::{
+    HostUpgradeCheck, HostUpgradeRequest, ProgramQuery, UpgradeCheckView, UpgradeRequest, UpgradeView,
 };
 use crate::usage_history::{HostHistory, HostHistoryRequest, HostLoad, NodeLoad, UsageHistoryQuery, UsageHistoryView};
 use crate::views::{
@@ -409,6 +413,16 @@ routes! {
         NODE_ACCESS = "POST" "/v1/node/access" Node AccessRequest => AccessResponse, "Long-poll for the users, controllers and CAs that a node accepts";
         REBALANCE = "POST" "/v1/rebalance" Admin RebalanceRequest => RebalanceView, "Move tasks to nodes with fewer of them";
         TASK_MOVES = "GET" "/v1/rebalance" ViewAll none => [TaskMoveView], "List the unfinished moves of a rebalance";
+    }
+    OF_UPGRADES {
+        UPGRADE = "GET" "/v1/cluster/upgrade" ViewAll none => UpgradeView, "Get the progress of the last upgrade";
+        CHECK_UPGRADE = "POST" "/v1/cluster/upgrade/check" Admin UpgradeRequest => [UpgradeCheckView], "Check whether each host can be upgraded, and which programs it lacks";
+        NODE_PROGRAM = "PUT" "/v1/nodes/{node}/programs" ?ProgramQuery Admin (Binary) => none, "Upload a program of a release to one host";
+        BEGIN_UPGRADE = "POST" "/v1/cluster/upgrade" Admin UpgradeRequest => UpgradeView, "Begin to upgrade all hosts to the uploaded programs";
+        ABORT_UPGRADE = "POST" "/v1/cluster/upgrade/abort" Admin none => UpgradeView, "Stop an upgrade after the host that is restarting";
+        HOST_UPGRADE_CHECK = "POST" "/v1/host/upgrade/check" Controller Programs => HostUpgradeCheck, "Check whether this host can run these programs";
+        HOST_PROGRAM = "PUT" "/v1/host/programs" ?ProgramQuery Controller (Binary) => none, "Store a program of a release on this host";
+        HOST_UPGRADE = "POST" "/v1/host/upgrade" Controller HostUpgradeRequest => HostPhase, "Restart this host's daemon with new programs on trial, or install them";
     }
     OF_MONITORING {
         STATUS = "GET" "/v1/status" View none => StatusView, "Get the current problems of the cluster and their causes";

@@ -126,6 +126,8 @@ pub enum ClusterCommand {
         #[arg(long)]
         no_verify: bool,
     },
+    /// Upgrade all hosts, one after another, without restarting tasks
+    Upgrade(Box<super::upgrades::UpgradeArguments>),
     /// Remove the pre-upgrade records that hosts keep for the previous release
     ConfirmUpgrade,
     /// Print the join token for hosts

@@ -70,6 +70,7 @@ pub async fn run(session: &Session, command: ClusterCommand) -> Result<ExitCode,
             }
         }
         ClusterCommand::Recover { yes } => cluster_backup::recover(session, yes).await?,
+        ClusterCommand::Upgrade(arguments) => return super::upgrade::run(session, &arguments).await,
         ClusterCommand::ConfirmUpgrade => return cluster_backup::confirm_upgrade(session).await,
         ClusterCommand::EncryptNetworks { off, no_verify } => encrypt_networks::run(session, !off, !no_verify).await?,
         ClusterCommand::Leave { force } => cluster_backup::leave(session, force).await?,

@@ -67,6 +67,8 @@ pub mod tasks;
 mod top;
 mod transfers;
 mod unconfirmed;
+mod upgrade;
+mod upgrade_ssh;
 mod upload;
 pub mod version;
 pub mod volume;

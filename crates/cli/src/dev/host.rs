@@ -177,7 +177,7 @@ pub fn end_daemon(host: &Host, at_once: bool) -> Result<(), HostError> {
     }
     // The supervisor removes the file after reaping the daemon; only then can the next one start.
     let file = supervisor::daemon_file(host);
-    if wait_until(|| !identity.is_alive() && !file.exists()) {
+    if wait_until(|| !identity.is_alive() && (!file.exists() || daemon(host).is_some())) {
         Ok(())
     } else {
         Err(HostError::DaemonStillRunning { host: host.name.clone(), pid: identity.pid })

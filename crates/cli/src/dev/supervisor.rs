@@ -99,10 +99,11 @@ fn reap(daemon: &Mutex<Daemon>, starts: &Receiver<()>, file: &Path, log: &Path) 
             Ok(status @ (WaitStatus::Exited(pid, _) | WaitStatus::Signaled(pid, _, _))) => {
                 let mut daemon = daemon.lock();
                 if daemon.pid == Some(pid.as_raw()) {
-                    daemon.pid = None;
+                    let next = successor(file);
+                    daemon.pid = next.map(|next| next.pid);
                     note_end(log, status);
                     // If this fails, readers still detect that the recorded process is gone.
-                    let _ = fs::remove_file(file);
+                    let _ = next.map_or_else(|| fs::remove_file(file), |next| next.write(file));
                 }
             }
             Ok(_) | Err(Errno::EINTR) => {}
@@ -144,7 +145,7 @@ fn start(cluster: &Cluster, host: &Host, daemon: &Mutex<Daemon>) -> io::Result<i
         return Ok(pid);
     }
     let log = OpenOptions::new().create(true).append(true).open(daemon_log(host))?;
-    let child = Command::new(&cluster.stackd)
+    let child = daemon_command(cluster, host)
         .arg("--config")
         .arg(host.configuration_file())
         .stdin(Stdio::null())
@@ -158,6 +159,27 @@ fn start(cluster: &Cluster, host: &Host, daemon: &Mutex<Daemon>) -> io::Result<i
     // The reaper lives as long as this process.
     let _ = daemon.started.send(());
     Ok(pid)
+}
+
+/// A host runs the programs in its directory `bin`, if it has one. An upgrade must not replace those of the machine.
+fn daemon_command(cluster: &Cluster, host: &Host) -> Command {
+    let own = host.directory.join("bin");
+    let has_own = own.join("stackd").exists();
+    let mut command = Command::new(if has_own { own.join("stackd") } else { cluster.stackd.clone() });
+    if has_own {
+        command.arg("--shim").arg(own.join("stack-shim"));
+    } else {
+        command.env("STACK_SHARED_PROGRAMS", "1");
+    }
+    command
+}
+
+/// The watchdog of an upgrade becomes the previous daemon if the new one exits.
+fn successor(file: &Path) -> Option<Identity> {
+    let watchdog = file.with_file_name("upgrade-watchdog.pid");
+    let pid = fs::read_to_string(&watchdog).ok()?.parse().ok()?;
+    fs::remove_file(watchdog).ok()?;
+    Identity::of(pid).ok().filter(|identity| identity.is_alive())
 }
 
 /// A loopback resolver is unreachable from another network namespace, so use its upstream servers.

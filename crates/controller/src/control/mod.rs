@@ -16,6 +16,7 @@ mod planning;
 pub(crate) mod proxies;
 pub mod sources;
 mod standby;
+mod upgrade;
 pub(crate) mod wakeups;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -263,6 +264,7 @@ fn steps() -> Vec<NamedStep> {
         NamedStep::new("volume-moves", |_| moves::Moves::default()),
         NamedStep::new("standby-copies", |_| standby::Standbys::default()),
         NamedStep::new("backups", |_| backups::Backups::default()),
+        NamedStep::new("upgrade", |_| upgrade::Upgrades::default()),
         NamedStep::new("certificates", |_| certificates::Certificates::default()),
         NamedStep::new("route-probes", |_| proxies::RouteProbes::default()),
         NamedStep::new("alert-rules", alerts::Evaluation::new),

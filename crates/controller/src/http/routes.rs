@@ -14,7 +14,8 @@ use super::node_auth::{OwnBody, OwnQuery};
 use crate::service::{
     Context, alerts, audit, backup, builds, bundle, ca, changes, cluster, cluster_images, doctor, events, history,
     ingress, jobs, networks, nodes, one_off, proxy, rebalance, registry, releases, roles, secrets, session, sharing,
-    shipping, stacks, standby, task_streams, tasks, usage, usage_history, users, volume_backups, volume_data, volumes,
+    shipping, stacks, standby, task_streams, tasks, upgrades, usage, usage_history, users, volume_backups, volume_data,
+    volumes,
 };
 
 /// The body limit for build requests, which include the Dockerfile and secrets.
@@ -69,6 +70,11 @@ fn membership() -> Vec<Endpoint<()>> {
         json!(CLUSTER => cluster::show),
         json!(CLUSTER_BACKUP => backup::backup),
         json!(CONFIRM_UPGRADE => backup::confirm_upgrade),
+        json!(UPGRADE => upgrades::show),
+        json!(CHECK_UPGRADE => upgrades::check, Body(body)),
+        json!(BEGIN_UPGRADE => upgrades::begin, Body(body)),
+        json!(ABORT_UPGRADE => upgrades::abort),
+        forward(api::NODE_PROGRAM, api::HOST_PROGRAM),
         json!(TOKENS => cluster::tokens),
         json!(ROTATE_TOKEN => cluster::rotate, Named(role)),
         json!(DOCTOR => doctor::examine),

@@ -7,6 +7,7 @@ use stack_api::ErrorCode;
 use stack_api::routes::{self, Caller, Route};
 use stack_identity::Peer;
 use stack_model::access::{AccessDocument, Directory, Principal};
+use stack_model::upgrade::UpgradeChange;
 use stack_model::{NodeId, NodeRole};
 use stack_planner::access::AccessChange;
 use stack_planner::{Change, Command};
@@ -237,6 +238,7 @@ pub(super) fn authorize_command(actor: &Actor, command: &Command) -> Result<(), 
         } => false,
         Command::ChangeAccess { .. } => is_operator,
         Command::ChangeAlerts { change } => is_operator && change.is_by_operator(),
+        Command::ChangeUpgrade { change } => is_operator && !matches!(change, UpgradeChange::Step { .. }),
         // `stack restart` of single tasks. All other changes are the leader's decisions.
         Command::Commit { plan } => {
             is_operator && plan.changes.iter().all(|change| matches!(change, Change::StopTask { .. }))

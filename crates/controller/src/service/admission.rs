@@ -22,6 +22,7 @@ use super::{Failure, awaited_hosts, ingress_checks, route_changes, shipping, vol
 
 /// The time of the state is that of its last entry, which may be long before `now`.
 pub(super) fn check(state: &State, command: &Command, now: Timestamp) -> Result<(), Failure> {
+    super::upgrades::check_protocol(state, command)?;
     awaited_hosts::check(state, command)?;
     check_handovers(state, command)?;
     check_working_replicas_stay(state, command)?;
@@ -82,6 +83,7 @@ pub(super) fn check(state: &State, command: &Command, now: Timestamp) -> Result<
         | Command::RotateToken { .. }
         | Command::Audit { .. }
         | Command::ChangeAlerts { .. }
+        | Command::ChangeUpgrade { .. }
         | Command::Rollout { .. }
         | Command::RunJob { .. }
         | Command::AdmitOneOff { .. }

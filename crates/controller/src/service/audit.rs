@@ -136,6 +136,8 @@ fn action_of(route: Route) -> Option<&'static str> {
         "CLUSTER_BACKUP" | "CLUSTER_BACKUP_WITH_IMAGES" => "cluster backup",
         "RESTORE_IMAGES" => "cluster restore",
         "CONFIRM_UPGRADE" => "cluster confirm-upgrade",
+        "CHECK_UPGRADE" => "cluster upgrade check",
+        "NODE_PROGRAM" => "cluster upgrade upload",
         "TOKENS" => "cluster token",
         "NODE_IMAGE_LOAD" => "image load",
         "NODE_IMAGE_IMPORT" => "image import",
@@ -256,6 +258,6 @@ mod tests {
 
     #[test]
     fn all_audited_routes_exist() {
-        assert_eq!(stack_api::routes::all().filter_map(|route| action_of(*route)).count(), 18);
+        assert_eq!(stack_api::routes::all().filter_map(|route| action_of(*route)).count(), 20);
     }
 }

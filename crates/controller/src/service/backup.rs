@@ -21,6 +21,7 @@ pub async fn backup(context: &Context) -> Result<ClusterBackup, Failure> {
 /// Asks all hosts to remove their pre-upgrade backups of the state files.
 pub async fn confirm_upgrade(context: &Context) -> Result<Vec<ConfirmedView>, Failure> {
     let state = context.read().await?;
+    super::upgrades::confirm(context, &state).await?;
     let path = routes::HOST_CONFIRM_UPGRADE.path;
     let asked = state.nodes.values().map(|node| async {
         let response = hosts::call::<bool>(context, node, (http::Method::POST, path), CONFIRM_TIMEOUT).await;

@@ -66,6 +66,7 @@ pub mod stacks;
 pub mod standby;
 pub mod task_streams;
 pub mod tasks;
+pub mod upgrades;
 pub mod usage;
 pub mod usage_history;
 pub mod users;

@@ -176,6 +176,9 @@ fn describe(state: &State, command: &Command) -> (String, Vec<Object>) {
             Some((action, detail)) => (action, of_cluster(&detail)),
             None => ("", Vec::new()),
         },
+        Command::ChangeUpgrade { change } => {
+            change.describe().map_or(("", Vec::new()), |(action, detail)| (action, of_cluster(detail)))
+        }
         Command::ChangeAlerts { change } => match change {
             AlertChange::Settings(_) => ("alert set", of_cluster("")),
             AlertChange::Receiver { name, target } => {

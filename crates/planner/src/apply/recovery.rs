@@ -61,6 +61,8 @@ pub fn recover_without_controllers(state: &mut State, now: Timestamp, survivor: 
         state.unverified.stacks = state.stacks.keys().cloned().collect();
     }
     crate::alerts::skip_ids(state, now);
+    // The hosts may have been upgraded further, or not at all.
+    state.upgrade = None;
     if reconciles {
         let until = Some(state.time + if survivor.is_some() { RECONNECT } else { RETURN });
         let pending = state.nodes.keys().copied().collect();
