@@ -49,6 +49,7 @@ impl Liveness {
     /// Advances one tick, and returns the nodes whose readiness must change.
     pub fn decide(&mut self, state: &State, now: Timestamp) -> BTreeMap<NodeId, Readiness> {
         let mut changes = self.tick(state.nodes.values().map(|node| (node.id, node.readiness)));
+        changes.retain(|node, readiness| *readiness == Readiness::Ready || !state.is_restarting(*node, now));
         let is_lost = |node| self.heard.get(&node).is_some_and(|received| self.tick - received > self.rejoin_timeout);
         changes.retain(|node, readiness| {
             *readiness == Readiness::Ready || !may_be_rejoining(state, *node, now) || is_lost(*node)
