@@ -163,6 +163,10 @@ impl Case {
         if generator.random.percent(if storage.contains(&Storage::Shipped) { 45 } else { 10 }) {
             project.services.iter_mut().for_each(|service| service.saves_at_shutdown = generator.random.percent(85));
         }
+        if generator.random.percent(12) {
+            let action = Action::Upgrade { loses_leader: generator.random.percent(40) };
+            steps.insert(generator.random.below(steps.len()), Step { action, pace: Pace::Settle });
+        }
         Self { hosts, controllers, project, steps }
     }
 

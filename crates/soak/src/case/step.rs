@@ -116,6 +116,10 @@ pub enum Action {
     RestoreCluster,
     /// All controllers but one are lost, and later join again.
     RecoverQuorum,
+    /// To programs with other digests. The leader may lose its power meanwhile, and boots again.
+    Upgrade {
+        loses_leader: bool,
+    },
     Chore(Chore),
     Break {
         host: Host,
@@ -240,6 +244,7 @@ impl Action {
             Self::BackUpCluster => vec!["cluster backup"],
             Self::RestoreCluster => vec!["cluster restore"],
             Self::RecoverQuorum => vec!["cluster recover"],
+            Self::Upgrade { .. } => vec!["cluster upgrade"],
             Self::Chore(chore) => vec![chore.command()],
             Self::Break { .. } | Self::Repair => Vec::new(),
         }

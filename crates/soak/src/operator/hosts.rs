@@ -23,6 +23,9 @@ impl Operator<'_> {
             self.must(&format!("{hosts} small_disk $host || exit; done"))?;
             self.must(&format!("{hosts} within 120 is $host ready || exit; done"))?;
         }
+        if self.case.has(|action| matches!(action, Action::Upgrade { .. })) {
+            self.must("own_programs")?;
+        }
         self.refresh_nodes()
     }
 

@@ -63,6 +63,30 @@ free_disk() { rm -f "$hosts/$1/state/ballast"; }
 revive() { dev ls --format json | jq -e "any(.name == \"$1\" and .pid)" >/dev/null || dev restart "$1" --daemon; }
 lose_disk() { dev kill "$1" && find "$hosts/$1/state" -mindepth 1 -delete && dev restart "$1"; }
 
+# Gives each host programs of its own, which an upgrade may replace.
+own_programs() {
+    local host from
+    from=$(dirname "$(type -P stack)")
+    mkdir "$WORK/programs" && cp "$from"/{stack,stackd,stack-shim,stack-tunnel,stack-proxy} "$WORK/programs" || return
+    for host in $(dev ls --format json | jq -r '.[].name'); do
+        cp -rl "$WORK/programs" "$hosts/$host/bin" && dev restart "$host" --daemon && within 120 is "$host" ready || return
+    done
+}
+# release NAME: the same programs, but the shim has another digest.
+release() {
+    cp -rl "$WORK/programs" "$WORK/$1" && cp --remove-destination "$WORK/programs/stack-shim" "$WORK/$1" && echo "$1" >>"$WORK/$1/stack-shim"
+}
+# without_release NAME: the members whose daemon has not been started beside that shim, or that have not installed it.
+without_release() {
+    local host pid
+    for host in $(stack node ls --format json | jq -r '.[].name'); do
+        pid=$(dev ls --format json | jq -r ".[] | select(.name == \"$host\").pid")
+        cmp -s "$WORK/$1/stack-shim" "$(dirname "$(readlink "/proc/$pid/exe")")/stack-shim" &&
+            cmp -s "$WORK/$1/stack-shim" "$hosts/$host/bin/stack-shim" || echo "$host"
+    done
+}
+upgrade_has_ended() { stack cluster upgrade --status >/dev/null; [[ $? = [046] ]]; }
+
 # join HOST ROLE
 join() {
     local address

@@ -7,6 +7,7 @@ mod observe;
 mod request;
 mod services;
 mod shell;
+mod upgrade;
 mod volumes;
 
 use std::collections::BTreeMap;
@@ -136,6 +137,7 @@ impl Operator<'_> {
             Action::BackUpCluster => self.back_up_cluster(),
             Action::RestoreCluster => self.restore_cluster(),
             Action::RecoverQuorum => self.recover_quorum(),
+            Action::Upgrade { loses_leader } => self.upgrade(*loses_leader),
             Action::Break { host, fault, until_noticed } => self.break_host(*host, *fault, *until_noticed),
             Action::Repair => self.repair(),
         }?;
