@@ -63,6 +63,7 @@ mod subnets;
 mod swarm;
 mod tutorial;
 mod updates;
+mod upgrade;
 mod volumes;
 
 use std::io::Read as _;

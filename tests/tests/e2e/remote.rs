@@ -173,3 +173,58 @@ fn hosts_with_sshd_become_a_cluster_with_one_command_each() {
     assert_eq!(absent.status.code(), Some(1));
     assert!(text(&absent).contains("ssh cannot connect to it"), "{}", text(&absent));
 }
+
+#[test]
+fn a_cluster_of_03857fe8_is_upgraded_over_ssh() {
+    let earlier = stack_testenv::tool("releases/03857fe8");
+    let (shelf, mut lab) = (crate::upgrade::Shelf::new(), Lab::new());
+    for number in 11..=12 {
+        lab.start_host(number);
+        // That release does not wait for a restarting host, and unoptimised daemons start slowly.
+        let settings = lab.path(&format!("host{number}/etc/stack/stackd.toml"));
+        fs::write(&settings, fs::read_to_string(&settings).unwrap() + "node_timeout = \"30s\"\n").unwrap();
+    }
+    lab.stack_ok(&format!("cluster create ssh://root@198.18.0.11 --name lab --from {}", earlier.display()));
+    lab.stack_ok(&format!("node add ssh://root@198.18.0.12 --from {}", earlier.display()));
+    let image = stack_testenv::root::busybox_tar_file(lab.directory.path());
+    lab.stack_ok(&format!("image import {} busybox:test", image.display()));
+    fs::write(lab.path("shop.yml"), crate::web(2, "hello")).unwrap();
+    lab.stack_ok(&format!("deploy {}", lab.path("shop.yml").display()));
+    let column = |command: &str, pointer: &str| {
+        let rows: Vec<Value> = serde_json::from_str(&lab.stack_ok(&format!("{command} --format json"))).unwrap();
+        rows.iter().map(|row| row.pointer(pointer).unwrap().clone()).collect::<Vec<_>>()
+    };
+    let upgrade = |arguments: String, code, expected: &str| {
+        let output = lab.stack(&format!("cluster upgrade --no-backup {arguments}"));
+        assert!(output.status.code() == Some(code) && text(&output).contains(expected), "{}", text(&output));
+    };
+    let (tasks, present) = (column("ps --all", "/id"), programs().display().to_string());
+
+    upgrade(present.clone(), 1, "Pass `--ssh-user USER`");
+    let broken = shelf.broken_release("broken", &[]);
+    upgrade(format!("{broken} --ssh-user root --ssh host11=ssh://root@198.18.0.12"), 1, "reached another host");
+    upgrade(format!("{broken} --ssh-user root --host-timeout 10s"), 4, "it has its previous programs again");
+    let until = std::time::Instant::now() + TIMEOUT;
+    while !lab.stack("node ls").status.success() {
+        assert!(std::time::Instant::now() < until, "the previous daemon does not respond");
+        std::thread::sleep(std::time::Duration::from_millis(300));
+    }
+    assert_eq!(column("node ls", "/description/protocol"), [14, 14]);
+
+    // A client is lost before it confirms the last host, which would go back later.
+    let mut client = lab.in_lab(&format!("{present}/stack"));
+    client.args(["cluster", "upgrade", "--no-backup", "--ssh-user", "root", "--host-timeout", "5m", &present]);
+    let mut client = client.stderr(Stdio::null()).spawn().unwrap();
+    let is_upgraded = |node: &Value| node["description"]["protocol"] != 14;
+    let nodes = || serde_json::from_slice::<Vec<Value>>(&lab.stack("node ls --format json").stdout);
+    while !nodes().is_ok_and(|nodes| nodes.iter().all(is_upgraded)) {
+        assert_eq!(client.try_wait().unwrap(), None);
+        std::thread::sleep(std::time::Duration::from_millis(200));
+    }
+    client.kill().unwrap();
+    client.wait().unwrap();
+    upgrade(present.clone(), 1, "host12: it still tries the programs of another upgrade");
+    upgrade(format!("{present} --ssh-user root"), 0, "all hosts run");
+    assert_eq!(column("node ls", "/description/protocol"), [stack_model::node::PROTOCOL; 2]);
+    assert_eq!(column("ps --all", "/id"), tasks);
+}

@@ -33,6 +33,8 @@ pub enum Purpose {
     Kernel,
     /// SELinux confinement of containers.
     Selinux,
+    /// `stack cluster upgrade`, with systemd as the one that starts the previous daemon.
+    Upgrade,
 }
 
 impl Purpose {
@@ -43,13 +45,14 @@ impl Purpose {
             Self::Host => "guest",
             Self::Kernel => "guest-kernel",
             Self::Selinux => "guest-selinux",
+            Self::Upgrade => "guest-upgrade",
         }
     }
 
     /// Additional kernel command line options.
     fn kernel_options(self) -> &'static str {
         match self {
-            Self::Smoke | Self::Host | Self::Kernel => "",
+            Self::Smoke | Self::Host | Self::Kernel | Self::Upgrade => "",
             // Nothing can be enforced until a policy is loaded.
             Self::Selinux => " security=selinux selinux=1 enforcing=0",
         }
@@ -138,6 +141,14 @@ fn make_packages(content: &Path, script: &Path) {
     fs::remove_dir_all(pages).expect("removed");
 }
 
+fn make_broken_daemons(content: &Path, source: &Path) {
+    let protocol = format!("-DPROTOCOL={}", stack_model::node::PROTOCOL);
+    for (name, hangs) in [("exits", "-DHANGS=0"), ("hangs", "-DHANGS=1")] {
+        let flags = ["-static", r#"-DVERSION="9.0.0""#, &protocol, "-DOLDEST=0", "-DCHECK=0", hangs, "-o"];
+        succeed(Command::new("gcc").args(flags).arg(content.join(name)).arg(source));
+    }
+}
+
 impl Console {
     /// The time of the first line that contains `part`.
     pub fn heard(&self, part: &str) -> Option<Duration> {
@@ -167,6 +178,9 @@ impl Machine {
         fs::copy(here.join(purpose.script()), content.join("guest")).expect("copied");
         if purpose == Purpose::Selinux {
             compile_policy(&here.join("policy.conf"), directory.path(), &content.join("policy"));
+        }
+        if purpose == Purpose::Upgrade {
+            make_broken_daemons(&content, &here.join("../e2e/broken-daemon.c"));
         }
         succeed(Command::new("cp").arg("-a").arg(here.join("../../../deploy")).arg(&content));
         make_disk(&directory.path().join("test"), &content, 512 << 20);

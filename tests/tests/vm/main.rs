@@ -37,6 +37,11 @@ fn a_host_that_enforces_a_policy_of_selinux() {
     run(Purpose::Selinux);
 }
 
+#[test]
+fn systemd_gets_the_previous_daemon_back_after_a_failed_upgrade() {
+    run(Purpose::Upgrade);
+}
+
 fn run(purpose: Purpose) -> Console {
     let console = Machine::make(purpose).run();
     let output = |start: &str| -> Vec<&str> {
