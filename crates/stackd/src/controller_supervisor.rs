@@ -123,6 +123,7 @@ impl Daemon {
             handle(operations::HOST_CONFIRM_UPGRADE, recovery::confirm_upgrade),
         ]);
         let own = own.with_state(Arc::clone(self)).merge(crate::ingress::routes(served.ingress.clone()));
+        let own = own.merge(crate::upgrade::routes(self));
         router = router.merge(guard::protect(own, routes::HOST_LEAVE, service.clone()));
         let tunnels = served.peers.router().layer(axum::middleware::map_request(sharing::attach_peer_identity));
         router = router.merge(guard::protect(tunnels, TUNNELS, service.clone()));
