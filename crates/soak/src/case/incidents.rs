@@ -55,6 +55,8 @@ pub enum Incident {
     },
     /// For a while, the firewall of this host drops the packets of overlay networks.
     BrokenPath(usize),
+    /// The worker gets this many addresses in turn while its daemon runs, and then its own again.
+    NewAddresses(usize),
     /// Another team tries its token on the stacks.
     OtherTeam,
     /// All controllers are lost, and the cluster is restored. The backup may be older than the last release.
@@ -120,6 +122,9 @@ pub fn generate(seed: u64) -> Vec<Incident> {
     }
     if random.percent(30) {
         incidents.insert(1 + random.below(incidents.len()), Incident::BrokenPath(1 + random.below(4)));
+    }
+    if random.percent(30) {
+        incidents.insert(1 + random.below(incidents.len()), Incident::NewAddresses(1 + random.below(2)));
     }
     incidents
 }

@@ -118,6 +118,7 @@ impl OnCall<'_> {
             Incident::JobVersions(ref work) => self.roll_back_job(work),
             Incident::Traffic(event) => self.under_traffic(event),
             Incident::BrokenPath(number) => self.break_path(number),
+            Incident::NewAddresses(count) => self.change_addresses(count),
             Incident::OtherTeam => self.check("7-other-team", "other_team_is_confined"),
         }
     }
@@ -276,6 +277,17 @@ impl OnCall<'_> {
         self.must(&format!("unblock_overlay node{number}"))?;
         self.eventually("6-no-resolution", &format!("was_told_of '{key} and .status == \"resolved\"'"))?;
         self.must("stack rm mesh")
+    }
+
+    fn change_addresses(&mut self, count: usize) -> Result<(), End> {
+        self.free_disk()?;
+        self.causes.extend(["host:", "path:"]);
+        self.must(&format!("deploy_roaming {WORKER}"))?;
+        for offset in (1..=count).chain([0]) {
+            self.must(&format!("change_address {WORKER} {}", 50 * offset))?;
+            self.eventually("4-new-address", "roaming_is_reachable")?;
+        }
+        self.must("stack rm roaming")
     }
 
     fn replace_controller(&mut self, number: usize, entries: usize) -> Result<(), End> {

@@ -93,6 +93,23 @@ block_overlay() {
         nft_on "$1" 'table inet wall { chain in { type filter hook input priority 0; udp dport 4792-4795 drop; }; }'
 }
 unblock_overlay() { nft_on "$1" 'delete table inet wall'; }
+deploy_roaming() {
+    echo "services: {web: {$box, command: [busybox, httpd, -f, -p, '80', -h, /bin], ports: ['8091:80'],
+        deploy: {placement: {constraints: [node.hostname == $1]}}}}" >roaming.yml
+    stack deploy -n roaming roaming.yml --stable 0s
+}
+# change_address HOST OFFSET: from the address that it has joined with.
+change_address() {
+    local pid own
+    read -r pid own < <(dev ls --format json | jq -er ".[] | select(.name == \"$1\") | \"\(.pid) \(.address)\"") || return
+    printf '%s\n' "address flush dev eth0 scope global" "address add ${own%.*}.$((${own##*.} + $2))/24 dev eth0" \
+        "route replace default via ${own%.*}.1" | nsenter --net --target "$pid" ip -batch -
+}
+roaming_is_reachable() {
+    local other
+    other=$(dev ls --format json | jq -er '.[0].address') &&
+        busybox timeout 3 busybox wget -qO /dev/null "http://$other:8091/sh" && stack exec roaming/web sh -c true
+}
 # only_alerts_for REGEX
 only_alerts_for() { notifications ".key | test(\"^($1)\") | not" | jq -ec '., length == 0'; }
 
