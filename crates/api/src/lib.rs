@@ -21,6 +21,7 @@ pub mod old_state {
 pub mod openapi;
 pub mod operation;
 pub mod pinned;
+pub mod reach;
 pub mod rebalance;
 pub mod recovery;
 pub mod releases;

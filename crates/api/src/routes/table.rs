@@ -41,6 +41,7 @@ use crate::jobs::{RunJobRequest, ScheduledJobView};
 use crate::operation::{
     Binary, Frames, Json, JsonArray, JsonLines, Labels, Metrics, Opaque, Operation, Plain, Query, WithProgress,
 };
+use crate::reach::{Reach, ReachRequest};
 use crate::rebalance::{RebalanceRequest, RebalanceView, TaskMoveView};
 use crate::recovery::{ClusterBackup, ConfirmedView, LeaveRequest, RecoveryView, RestoreRequest};
 use crate::releases::{
@@ -216,6 +217,7 @@ routes! {
         AUTHORIZE = "POST" "/v1/stacks/{stack}/authorize" Deploy AuthorizeRequest => Written, "Check the rights for a deploy before its uploads, and reserve the names of its builds";
         PLAN = "POST" "/v1/stacks/{stack}/plan" Deploy DeployRequest => PlanView, "Preview a deploy";
         STACK_STATUS = "GET" "/v1/stacks/{stack}/status" ?StatusQuery View none => StackStatus, "Get a stack's status, optionally as a long poll";
+        STACK_SILENT_NODES = "GET" "/v1/stacks/{stack}/silent-nodes" View none => [String], "List the nodes with tasks of a stack that count as up, but do not respond";
         SERVICES = "GET" "/v1/services" ?StackQuery View none => [ServiceView], "List services, optionally filtered by stack";
         NODES = "GET" "/v1/nodes" SignedIn none => [NodeView], "List nodes";
         NODE = "GET" "/v1/nodes/{node}" SignedIn none => NodeView, "Inspect a node by name or id";
@@ -342,6 +344,7 @@ routes! {
         HOST_NETWORKS = "GET" "/v1/host/networks" Controller none => HostNetworksView, "Get the applied generations of the overlay networks";
         HOST_INGRESS = "POST" "/v1/host/ingress" Controller ProxyRequest => ProxyStatus, "Show the state of this host's proxy";
         HOST_INGRESS_LOG = "POST" "/v1/host/ingress/log" Controller AccessLogQuery => [AccessLogLine], "Read the last requests to this host's proxy";
+        HOST_REACH = "POST" "/v1/host/reach" Controller ReachRequest => Reach, "Try a TCP connection from this host to another one";
         HOST_EXAMINE = "POST" "/v1/host/examine" Controller ExamineRequest => HostExamination, "Check this host and its connections to other hosts";
         OPENAPI = "GET" "/v1/openapi.json" Anyone none => (Opaque), "This OpenAPI document";
         METRICS = "GET" "/metrics" ViewAll none => (Metrics), "Prometheus metrics";
