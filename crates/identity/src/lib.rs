@@ -10,6 +10,7 @@ pub mod mesh;
 pub mod peer;
 pub mod renewal;
 mod server_names;
+pub mod tcp;
 pub mod token;
 mod trust;
 

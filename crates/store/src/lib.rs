@@ -306,7 +306,7 @@ async fn watch_latencies(
         let others = metrics.membership_config.nodes().filter(|(id, _)| **id != own);
         let greetings = others.map(|(id, member)| {
             let (network, id, member) = (&network, *id, member.clone());
-            async move { (member.node, network.greet(id, &member).await) }
+            async move { (member.node, network.round_trip(id, &member, distance::tolerated(factor)).await) }
         });
         for (node, round_trip) in futures::future::join_all(greetings).await {
             if let Some(round_trip) = round_trip {

@@ -211,16 +211,55 @@ fn controller_with_a_new_address_still_counts_toward_the_quorum() {
     cluster.down();
 }
 
+/// A distant path without netem. Returns its port. Its threads end with the test.
+fn delaying_proxy(target: std::net::SocketAddr) -> u16 {
+    use std::io::{Read as _, Write as _};
+    use std::net::{Shutdown, TcpListener, TcpStream};
+    use std::time::{Duration, Instant};
+
+    let copy = |mut from: TcpStream, mut to: TcpStream| {
+        let (sender, chunks) = std::sync::mpsc::channel();
+        to.set_nodelay(true).expect("TCP");
+        std::thread::spawn(move || {
+            let mut buffer = vec![0; 1 << 16];
+            while let Ok(length @ 1..) = from.read(&mut buffer) {
+                let _ = sender.send((Instant::now() + Duration::from_millis(160), buffer[..length].to_vec()));
+            }
+        });
+        std::thread::spawn(move || {
+            for (due, chunk) in chunks {
+                std::thread::sleep(due.saturating_duration_since(Instant::now()));
+                let _ = to.write_all(&chunk);
+            }
+            let _ = to.shutdown(Shutdown::Both);
+        });
+    };
+    let listener = TcpListener::bind("0.0.0.0:0").expect("a port");
+    let port = listener.local_addr().expect("bound").port();
+    std::thread::spawn(move || {
+        for (near, far) in
+            listener.incoming().flatten().filter_map(|near| Some((near, TcpStream::connect(target).ok()?)))
+        {
+            copy(near.try_clone().expect("a socket"), far.try_clone().expect("a socket"));
+            copy(far, near);
+        }
+    });
+    port
+}
+
 #[test]
 fn no_command_fails_while_a_controller_restarts_with_longer_timeouts() {
     // The second controller has no vote, so it neither leads nor is needed for a write.
     let cluster = failover_cluster(2, 1, &[]);
+    let (far, gateway) = (cluster.host("node2").address, crate::failures::gateway(&cluster));
+    let rule = format!("ip daddr {far} tcp dport 4600 dnat to {gateway}:{}", delaying_proxy((far, 4600).into()));
+    let rules = format!("table ip far {{ chain out {{ type nat hook output priority -100; {rule}; }}; }}");
+    crate::networks::on_host(&cluster, "node1", &["nft", &rules]).expect("a detour");
     cluster.stack_ok(&["node", "promote", "node2"]);
     cluster.wait("a second controller", || {
         let output = crate::commands::on(&cluster, "node2", &["node", "ls"]);
         if output.status.success() { Ok(()) } else { Err(text(&output)) }
     });
-    let slow = Pid::from_raw(cluster.host("node2").pid.expect("the daemon runs"));
     let socket = cluster.host("node1").stackd_socket;
     let has_restarted = || {
         let log = std::fs::read_to_string(cluster.host_directory("node1").join("log/stackd.log")).expect("a log");
@@ -230,16 +269,6 @@ fn no_command_fails_while_a_controller_restarts_with_longer_timeouts() {
     let until = std::time::Instant::now() + TIMEOUT;
     let is_over = || has_restarted() || std::time::Instant::now() > until;
     std::thread::scope(|scope| {
-        // A daemon that is suspended most of the time responds like a distant one, without needing netem. It runs
-        // long enough to respond on a slow machine, and the period is no divisor of the interval between measurements.
-        scope.spawn(|| {
-            while !is_over() {
-                kill(slow, Signal::SIGSTOP).expect("stopped");
-                std::thread::sleep(std::time::Duration::from_millis(620));
-                kill(slow, Signal::SIGCONT).expect("continued");
-                std::thread::sleep(std::time::Duration::from_millis(80));
-            }
-        });
         scope.spawn(|| {
             let socket = cluster.host("node1").docker_host.replace("unix://", "");
             while !is_over() {

@@ -22,12 +22,14 @@ use stack_api::{ErrorBody, ErrorCode};
 use stack_faults::Backoff;
 use stack_faults::{LogDecision, LogThrottle};
 use stack_identity::mesh::{Mesh, MeshError};
+use stack_identity::tcp;
 use stack_model::NodeId;
 use tokio_util::io::ReaderStream;
 
 use super::messages::{AppendResponse, VoteMessage};
 use super::snapshot::SnapshotFile;
 use super::types::{Member, RaftId, Snapshot, Types, Vote};
+use crate::distance::RoundTrip;
 
 pub const APPEND: &str = "/raft/append";
 pub const VOTE: &str = "/raft/vote";
@@ -46,6 +48,9 @@ pub const TARGET_HEADER: &str = "x-stack-raft-target";
 const ENTRIES_TIMEOUT: Duration = Duration::from_secs(1);
 
 const GREET_TIMEOUT: Duration = Duration::from_secs(3);
+/// A virtual machine may itself wait for a CPU, so one slow handshake proves little.
+const HANDSHAKES: usize = 3;
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(1);
 /// After this long without a response, another known address of the member is tried.
 const SILENCE: Duration = Duration::from_secs(1);
 /// The initial backoff after a controller reports that this one is not a member. It doubles each time.
@@ -97,8 +102,25 @@ impl Network {
         Self { mesh, own, snapshot_timeout, greeter, contacts: Arc::default() }
     }
 
+    /// Greets a member. A round trip above `tolerated` is measured again by the kernels, because it may be the time that either
+    /// daemon has waited for a CPU.
+    pub async fn round_trip(&self, target: RaftId, member: &Member, tolerated: Duration) -> Option<RoundTrip> {
+        let greeting = self.greet(target, member).await?;
+        let mut shortest = greeting;
+        for _ in 0..HANDSHAKES {
+            if shortest <= tolerated {
+                break;
+            }
+            let Some(handshake) = tcp::round_trip(self.greeter.address_of(member), HANDSHAKE_TIMEOUT).await else {
+                break;
+            };
+            shortest = shortest.min(handshake);
+        }
+        Some(RoundTrip { greeting, shortest })
+    }
+
     /// Exchanges greetings with a member, and returns the round-trip time.
-    pub async fn greet(&self, target: RaftId, member: &Member) -> Option<Duration> {
+    async fn greet(&self, target: RaftId, member: &Member) -> Option<Duration> {
         let connection = Connection { network: self.clone(), target, member: member.clone() };
         if connection.is_rejected() {
             return None;
