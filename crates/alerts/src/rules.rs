@@ -5,6 +5,7 @@ mod copies;
 mod data;
 mod gaps;
 mod hosts;
+mod notices;
 mod paths;
 mod ports;
 mod releases;
@@ -17,6 +18,7 @@ use stack_model::{Milliseconds, ServiceKey, StackName, Timestamp};
 use stack_planner::State;
 
 pub use self::hosts::{MAX_VOTERS, STEP_HINT, STEP_KEY, is_voting, public_part};
+pub use self::notices::notices;
 pub use self::paths::broken_paths;
 pub use self::ports::port_conflicts;
 use crate::one_line;

@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 use stack_model::alert::{
-    Alert, AlertKind, AlertSettings, BrokenPath, DiskUsage, MemoryUsage, Notification, PortConflict, Problem, Silence,
+    Alert, AlertKind, AlertSettings, BrokenPath, DiskUsage, HostProblem, MemoryUsage, Notification, PortConflict,
+    Problem, Silence,
 };
 use stack_model::{Milliseconds, NodeId, StackName, TaskId, Timestamp};
 use utoipa::ToSchema;
@@ -119,6 +120,8 @@ pub struct ResourceReport {
     pub proxy_problem: Option<String>,
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub port_conflicts: BTreeSet<PortConflict>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub problems: Vec<HostProblem>,
     /// The tasks in which the OOM killer has killed a process in the last 10 minutes.
     pub oom_kills: Vec<TaskId>,
     /// The services for which its proxy has counted errors since the last report.

@@ -1,36 +1,99 @@
 //! Pure. Node readiness, measured in leader ticks instead of clock time. A suspended leader does not tick, so it raises
 //! no false alarms.
+//!
+//! A node that is silent for half of the timeout is suspect, and is probed. Without an answer it is down after the timeout. While
+//! its kernel answers it is only slow, and stays up until the slow timeout. So a wrong answer delays, and never prevents.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use stack_model::node::PROTOCOL_0_3;
-use stack_model::{Milliseconds, NodeId, Readiness, Timestamp};
+use stack_model::alert::Suspicion;
+use stack_model::node::{PROTOCOL_0_3, PROTOCOL_0_4};
+use stack_model::{Milliseconds, Node, NodeId, Readiness, Timestamp};
 
 use stack_planner::state::State;
 
 /// How long a rejoining host may be silent after a restore.
 const REJOIN_TIMEOUT: Milliseconds = Milliseconds::from_seconds(30);
+/// The probes in half of the timeout. One lost packet must not decide.
+const PROBES: u64 = 3;
+/// The hosts that probe a suspect beside the leader.
+const WITNESSES: usize = 2;
 
-/// The heartbeats received since this controller became leader.
+#[derive(Debug, Clone, Copy)]
+pub struct Timeouts {
+    /// The interval of [`Liveness::decide`].
+    pub tick: Milliseconds,
+    /// For a node without any sign of life.
+    pub dead: Milliseconds,
+    /// For a node whose kernel answers.
+    pub slow: Milliseconds,
+    /// A new leader declares no node down for this long, except for its predecessor.
+    pub grace: Milliseconds,
+}
+
+/// The results of a tick.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Verdicts {
+    /// The nodes whose readiness must change.
+    pub changes: BTreeMap<NodeId, Readiness>,
+    /// The nodes to probe now. [`Liveness::answered`] takes the results.
+    pub probes: Vec<NodeId>,
+    /// The nodes that stay up although they are silent.
+    pub suspects: BTreeMap<NodeId, Suspicion>,
+}
+
+/// The ticks of the last events of a node.
+#[derive(Debug, Clone, Copy, Default)]
+struct Signs {
+    heartbeat: Option<u64>,
+    answer: Option<u64>,
+    probe: Option<u64>,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Member {
+    id: NodeId,
+    readiness: Readiness,
+    /// Its kernel outlives its tasks.
+    shuts_down: bool,
+}
+
+/// The heartbeats received since this controller became leader. All times are ticks.
 #[derive(Debug, Clone)]
 pub struct Liveness {
-    /// The number of ticks without a heartbeat after which a node is down.
+    tick_length: Milliseconds,
     timeout: u64,
+    slow_timeout: u64,
     rejoin_timeout: u64,
     grace: u64,
     /// No node is declared down until `grace` ticks after this one.
     grace_start: u64,
     tick: u64,
-    /// The tick of each node's last heartbeat.
-    heard: BTreeMap<NodeId, u64>,
+    signs: BTreeMap<NodeId, Signs>,
+    /// The previous leader, and how long it had been silent at the election.
+    predecessor: Option<(NodeId, u64)>,
 }
 
 impl Liveness {
-    /// The state for a new leader, which calls [`Self::decide`] once in each `tick`.
+    /// The state for a new leader, which calls [`Self::decide`] once in each tick.
     #[must_use]
-    pub const fn new(tick: Milliseconds, timeout: Milliseconds, grace: Milliseconds) -> Self {
-        let (timeout, rejoin_timeout, grace) = (timeout.0 / tick.0, REJOIN_TIMEOUT.0 / tick.0, grace.0 / tick.0);
-        Self { timeout, rejoin_timeout, grace, grace_start: 0, tick: 0, heard: BTreeMap::new() }
+    pub const fn new(Timeouts { tick, dead, slow, grace }: Timeouts) -> Self {
+        Self {
+            tick_length: tick,
+            timeout: dead.0 / tick.0,
+            slow_timeout: slow.0 / tick.0,
+            rejoin_timeout: REJOIN_TIMEOUT.0 / tick.0,
+            grace: grace.0 / tick.0,
+            grace_start: 0,
+            tick: 0,
+            signs: BTreeMap::new(),
+            predecessor: None,
+        }
+    }
+
+    /// The silence of the previous leader has caused the election, so it counts. Half of the timeout is always left for probes.
+    pub fn succeed(&mut self, predecessor: NodeId, silence: Milliseconds) {
+        self.predecessor = Some((predecessor, (silence.0 / self.tick_length.0).min(self.timeout / 2)));
     }
 
     /// For a leader without a quorum. It rejects the requests of agents, which then look for another leader, so their silence
@@ -42,39 +105,97 @@ impl Liveness {
     /// Records heartbeats received since the last tick.
     pub fn heard(&mut self, nodes: impl IntoIterator<Item = NodeId>) {
         for node in nodes {
-            self.heard.insert(node, self.tick);
+            self.signs.insert(node, Signs { heartbeat: Some(self.tick), ..Signs::default() });
         }
     }
 
-    /// Advances one tick, and returns the nodes whose readiness must change.
-    pub fn decide(&mut self, state: &State, now: Timestamp) -> BTreeMap<NodeId, Readiness> {
-        let mut changes = self.tick(state.nodes.values().map(|node| (node.id, node.readiness)));
-        let is_lost = |node| self.heard.get(&node).is_some_and(|received| self.tick - received > self.rejoin_timeout);
-        changes.retain(|node, readiness| {
+    /// Records that the kernel of a node has answered a probe.
+    pub fn answered(&mut self, node: NodeId) {
+        // A late answer says nothing about the next silence.
+        if let Some(signs) = self.signs.get_mut(&node).filter(|signs| signs.probe.is_some()) {
+            signs.answer = Some(self.tick);
+        }
+    }
+
+    /// Advances one tick.
+    pub fn decide(&mut self, state: &State, now: Timestamp) -> Verdicts {
+        let member =
+            |node: &Node| Member { id: node.id, readiness: node.readiness, shuts_down: node.description.shutting_down };
+        let mut verdicts = self.tick(state.nodes.values().map(member));
+        let heartbeat = |node| self.signs.get(&node)?.heartbeat;
+        let is_lost = |node| heartbeat(node).is_some_and(|received| self.tick - received > self.rejoin_timeout);
+        verdicts.changes.retain(|node, readiness| {
             *readiness == Readiness::Ready || !may_be_rejoining(state, *node, now) || is_lost(*node)
         });
-        changes
+        verdicts
     }
 
-    fn tick(&mut self, nodes: impl IntoIterator<Item = (NodeId, Readiness)>) -> BTreeMap<NodeId, Readiness> {
+    fn tick(&mut self, nodes: impl IntoIterator<Item = Member>) -> Verdicts {
         self.tick += 1;
-        let mut changes = BTreeMap::new();
-        let mut members = BTreeSet::new();
-        for (node, present) in nodes {
-            members.insert(node);
-            let silent_for = self.heard.get(&node).map(|received| self.tick - received);
-            let should = match silent_for {
-                Some(ticks) if ticks <= self.timeout => Readiness::Ready,
-                // A new leader has no heartbeats yet, so keep the recorded readiness during the grace period.
-                _ if self.tick <= self.grace_start + self.grace => present,
-                Some(_) | None => Readiness::Down,
-            };
-            if should != present {
-                changes.insert(node, should);
+        let (mut verdicts, mut members) = (Verdicts::default(), BTreeSet::new());
+        for node in nodes {
+            members.insert(node.id);
+            let should = self.judge(node, &mut verdicts);
+            if should != node.readiness {
+                verdicts.changes.insert(node.id, should);
             }
         }
-        self.heard.retain(|node, _| members.contains(node));
-        changes
+        self.signs.retain(|node, _| members.contains(node));
+        verdicts
+    }
+
+    fn judge(&mut self, node: Member, verdicts: &mut Verdicts) -> Readiness {
+        let (now, half) = (self.tick, self.timeout / 2);
+        let signs = self.signs.entry(node.id).or_default();
+        let age = |event: Option<u64>| event.map_or(u64::MAX, |tick| now - tick);
+        let is_heard = age(signs.heartbeat) <= self.timeout;
+        if node.readiness == Readiness::Down {
+            return if is_heard { Readiness::Ready } else { Readiness::Down };
+        }
+        // A new leader has no heartbeats yet, so keep the recorded readiness during the grace period.
+        let (silence, grace) = match (signs.heartbeat, self.predecessor) {
+            (Some(tick), _) => (now - tick, self.grace),
+            (None, Some((predecessor, before))) if predecessor == node.id => (now + before, self.timeout - before),
+            (None, _) => (now, self.grace),
+        };
+        let has_patience = !node.shuts_down && silence.min(now - self.grace_start) <= self.slow_timeout;
+        let answers = age(signs.answer) <= self.timeout;
+        if !is_heard && now > self.grace_start + grace && !(has_patience && answers) {
+            return Readiness::Down;
+        }
+        if silence > half {
+            if has_patience && age(signs.answer) > half && age(signs.probe) >= half / PROBES {
+                signs.probe = Some(now);
+                verdicts.probes.push(node.id);
+            }
+            verdicts.suspects.insert(node.id, if answers { Suspicion::Slow } else { Suspicion::Silent });
+        }
+        Readiness::Ready
+    }
+
+    /// Whether the leader should doubt itself: Raft reaches the daemons of the other controllers, but none of them sends heartbeats.
+    #[must_use]
+    pub fn is_deaf(&self, state: &State, leader: NodeId) -> bool {
+        let is_silent = |node: &NodeId| {
+            let heartbeat = self.signs.get(node).and_then(|signs| signs.heartbeat).unwrap_or(0);
+            self.tick - heartbeat.max(self.grace_start) > 2 * self.timeout
+        };
+        let mut others = state.controllers.keys().filter(|node| **node != leader && state.is_up(**node)).peekable();
+        others.peek().is_some() && others.all(is_silent)
+    }
+}
+
+impl Verdicts {
+    /// The hosts that also probe the suspects, controllers first.
+    #[must_use]
+    pub fn witnesses<'a>(&self, state: &'a State, leader: NodeId) -> Vec<&'a Node> {
+        let is_heard = |node: NodeId| !self.suspects.contains_key(&node) && !self.changes.contains_key(&node);
+        let can_probe = |node: &&Node| node.description.protocol >= PROTOCOL_0_4 && state.is_up(node.id);
+        let mut others: Vec<&Node> =
+            state.nodes.values().filter(can_probe).filter(|node| node.id != leader && is_heard(node.id)).collect();
+        others.sort_by_key(|node| !state.controllers.contains_key(&node.id));
+        others.truncate(WITNESSES);
+        others
     }
 }
 
@@ -86,54 +207,106 @@ fn may_be_rejoining(state: &State, node: NodeId, now: Timestamp) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use proptest::prelude::*;
     use stack_planner::apply::recovery::recover_without_controllers;
 
+    use super::*;
+
     const NODE: NodeId = NodeId::from_bits(1);
+    const UP: Member = Member { id: NODE, readiness: Readiness::Ready, shuts_down: false };
+    const DOWN: Member = Member { readiness: Readiness::Down, ..UP };
+    /// The defaults.
+    const TIMEOUT: u64 = 25;
+    const SLOW: u64 = 300;
+    const GRACE: u64 = 30;
 
-    const fn in_ticks(timeout: u64, grace: u64) -> Liveness {
-        Liveness::new(Milliseconds(1), Milliseconds(timeout), Milliseconds(grace))
+    const fn new_leader() -> Liveness {
+        let (dead, slow, grace) = (Milliseconds(TIMEOUT), Milliseconds(SLOW), Milliseconds(GRACE));
+        Liveness::new(Timeouts { tick: Milliseconds(1), dead, slow, grace })
+    }
+
+    /// After its grace period, and just after a heartbeat.
+    fn established() -> Liveness {
+        let mut liveness = new_leader();
+        for _ in 0..=GRACE {
+            liveness.tick([UP]);
+            liveness.heard([NODE]);
+        }
+        liveness
+    }
+
+    /// The tick at which a silent node goes down, if the probes of the ticks that `answers` selects get an answer.
+    fn down_at(liveness: &mut Liveness, node: Member, mut answers: impl FnMut(u64) -> bool) -> u64 {
+        let is_down = |tick: &u64| {
+            let verdicts = liveness.tick([node]);
+            if !verdicts.probes.is_empty() && answers(*tick) {
+                liveness.answered(NODE);
+            }
+            !verdicts.changes.is_empty()
+        };
+        (1..10 * SLOW).find(is_down).unwrap()
     }
 
     #[test]
-    fn a_silent_node_is_down_after_the_timeout_and_not_before() {
-        let mut liveness = in_ticks(3, 0);
+    fn a_dead_node_is_down_after_the_timeout_and_not_before() {
+        let mut liveness = established();
+        assert_eq!(down_at(&mut liveness, UP, |_| false), TIMEOUT + 1);
+        liveness.answered(NODE);
+        assert_eq!(liveness.tick([DOWN]), Verdicts::default());
         liveness.heard([NODE]);
-        for _ in 0..3 {
-            assert!(liveness.tick([(NODE, Readiness::Ready)]).is_empty());
-        }
-        assert_eq!(liveness.tick([(NODE, Readiness::Ready)]), BTreeMap::from([(NODE, Readiness::Down)]));
-        liveness.heard([NODE]);
-        assert_eq!(liveness.tick([(NODE, Readiness::Down)]), BTreeMap::from([(NODE, Readiness::Ready)]));
+        assert_eq!(liveness.tick([DOWN]).changes, BTreeMap::from([(NODE, Readiness::Ready)]));
     }
 
     #[test]
-    fn a_new_leader_marks_no_node_down_during_the_grace_period() {
-        let mut liveness = in_ticks(2, 5);
-        for _ in 0..5 {
-            assert!(liveness.tick([(NODE, Readiness::Ready)]).is_empty());
+    fn a_slow_node_stays_until_the_slow_timeout_unless_it_shuts_down() {
+        assert_eq!(down_at(&mut established(), UP, |_| true), SLOW + 1);
+        assert_eq!(down_at(&mut established(), Member { shuts_down: true, ..UP }, |_| true), TIMEOUT + 1);
+    }
+
+    #[test]
+    fn a_node_is_suspect_after_half_of_the_timeout_and_until_its_next_heartbeat() {
+        let mut liveness = established();
+        for _ in 0..TIMEOUT / 2 {
+            assert_eq!(liveness.tick([UP]), Verdicts::default());
         }
-        assert_eq!(liveness.tick([(NODE, Readiness::Ready)]), BTreeMap::from([(NODE, Readiness::Down)]));
+        assert_eq!(liveness.tick([UP]).suspects[&NODE], Suspicion::Silent);
+        liveness.answered(NODE);
+        assert_eq!(liveness.tick([UP]).suspects[&NODE], Suspicion::Slow);
+        liveness.heard([NODE]);
+        liveness.answered(NODE);
+        assert_eq!(down_at(&mut liveness, UP, |_| false), TIMEOUT + 1);
+    }
+
+    #[test]
+    fn a_new_leader_waits_for_all_nodes_but_its_predecessor() {
+        assert_eq!(down_at(&mut new_leader(), UP, |_| false), GRACE + 1);
+        let after = |silence, answers| {
+            let mut liveness = new_leader();
+            liveness.succeed(NODE, Milliseconds(silence));
+            down_at(&mut liveness, UP, |_| answers)
+        };
+        assert_eq!(7 + after(7, false), TIMEOUT + 1);
+        assert!(after(1000, false) > TIMEOUT / 2);
+        assert_eq!(after(1000, true), SLOW + 1);
     }
 
     #[test]
     fn the_grace_period_begins_again_when_the_quorum_returns() {
-        let mut liveness = in_ticks(2, 5);
-        liveness.heard([NODE]);
-        for tick in 0..24 {
-            if tick < 20 {
+        for (answers, expected) in [(false, GRACE), (true, SLOW)] {
+            let mut liveness = established();
+            for _ in 0..2 * SLOW {
                 liveness.restart_grace();
+                assert!(liveness.tick([UP]).changes.is_empty());
             }
-            assert!(liveness.tick([(NODE, Readiness::Ready)]).is_empty());
+            assert_eq!(down_at(&mut liveness, UP, |_| answers), expected);
         }
-        assert_eq!(liveness.tick([(NODE, Readiness::Ready)]), BTreeMap::from([(NODE, Readiness::Down)]));
     }
 
     #[test]
     fn a_heartbeat_makes_a_node_ready_during_the_grace_period() {
-        let mut liveness = in_ticks(2, 100);
+        let mut liveness = new_leader();
         liveness.heard([NODE]);
-        assert_eq!(liveness.tick([(NODE, Readiness::Down)]), BTreeMap::from([(NODE, Readiness::Ready)]));
+        assert_eq!(liveness.tick([DOWN]).changes, BTreeMap::from([(NODE, Readiness::Ready)]));
     }
 
     #[test]
@@ -149,9 +322,27 @@ mod tests {
 
     #[test]
     fn a_removed_node_is_forgotten() {
-        let mut liveness = in_ticks(2, 0);
-        liveness.heard([NODE]);
+        let mut liveness = established();
         liveness.tick([]);
-        assert!(liveness.heard.is_empty());
+        assert!(liveness.signs.is_empty());
+    }
+
+    proptest! {
+        #[test]
+        fn any_answers_delay_within_bounds(answers in prop::collection::vec(any::<bool>(), 0..400)) {
+            let mut last = 0;
+            let down = down_at(&mut established(), UP, |tick| {
+                let has_answer = answers.get(usize::try_from(tick).unwrap()) == Some(&true);
+                last = if has_answer { tick } else { last };
+                has_answer
+            });
+            prop_assert_eq!(down, (last + TIMEOUT).min(SLOW) + 1);
+        }
+
+        #[test]
+        fn two_lost_probes_in_a_row_change_nothing(losses in prop::collection::vec(0..PROBES, SLOW as usize)) {
+            let mut results = losses.into_iter().flat_map(|lost| (0..=lost).map(move |probe| probe == lost));
+            prop_assert_eq!(down_at(&mut established(), UP, |_| results.next().unwrap()), SLOW + 1);
+        }
     }
 }

@@ -84,6 +84,25 @@ impl fmt::Display for Severity {
     }
 }
 
+/// What the leader knows of a node that is up, but whose heartbeats are overdue.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Suspicion {
+    /// Nothing answers.
+    Silent,
+    /// Its kernel answers.
+    Slow,
+}
+
+/// A fault that a daemon has found on its own host.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct HostProblem {
+    /// What it concerns: `cgroups`, `engine`, `firewalld`, …
+    pub subject: String,
+    pub text: String,
+    pub remedy: String,
+}
+
 /// One cause, with its consequences.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Problem {

@@ -23,6 +23,7 @@ mod networks;
 pub mod overlay;
 mod parents;
 mod ports;
+mod presence;
 mod records;
 mod request;
 mod reservation;
@@ -38,10 +39,11 @@ pub use errors::{AttachError, Failure, Failures, NetworkError, OpenError};
 pub use events::{ChangedNetwork, NetworkChange, NetworkListener};
 pub use forwarding::SettingError;
 pub(crate) use kernel::inside as in_namespace;
-pub use kernel::{Firewalls, KernelError, Rejection};
+pub use kernel::{CHAIN_WARNING, Firewalls, KernelError, Rejection};
 pub use names::DEFAULT_NETWORK;
 pub use networks::{Adopted, Networks};
 pub use ports::{HostPort, PortError};
+pub use presence::{OwnLink, present_links, remove_from_kernel};
 pub use records::RecordError;
 pub use request::{
     Attachment, ContainerRecord, Endpoint, FurtherSubnet, GatewayMode, Ipv4Part, Ipv6Part, MacAddress, MacAddressError,

@@ -177,6 +177,11 @@ impl Networks {
         self.lock().warnings.clone()
     }
 
+    #[must_use]
+    pub fn link_prefix(&self) -> &str {
+        &self.config.prefix
+    }
+
     pub(super) fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock()
     }

@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use stack_model::alert::{
-    Alert, AlertKind, AlertReceiver, AlertSettings, AlertStatus, BrokenPath, DiskUsage, Notification, PortConflict,
-    Problem, Silence,
+    Alert, AlertKind, AlertReceiver, AlertSettings, AlertStatus, BrokenPath, DiskUsage, HostProblem, Notification,
+    PortConflict, Problem, Silence, Suspicion,
 };
 use stack_model::{Milliseconds, NodeId, TaskId, Timestamp};
 
@@ -97,12 +97,16 @@ pub struct Observations {
     pub broken_paths: BTreeSet<(NodeId, BrokenPath)>,
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub port_conflicts: BTreeSet<(NodeId, PortConflict)>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub suspects: BTreeMap<NodeId, Suspicion>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub host_problems: BTreeMap<NodeId, Vec<HostProblem>>,
 }
 
 impl Observations {
     /// The nodes that get a new task only if no other node fits.
     pub(crate) fn impaired(&self) -> impl Iterator<Item = NodeId> {
-        self.low_memory.iter().chain(self.blocking_chains.keys()).copied()
+        self.low_memory.iter().chain(self.blocking_chains.keys()).chain(self.suspects.keys()).copied()
     }
 }
 
@@ -157,7 +161,8 @@ impl AlertChange {
         match self {
             Self::FailedSteps(_) | Self::RefusingUpstreams(_) => false,
             Self::Observe(observations) => {
-                observations.missing_votes.is_empty() && observations.impaired().next().is_none()
+                let has_newer = !observations.missing_votes.is_empty() || !observations.host_problems.is_empty();
+                !has_newer && observations.impaired().next().is_none()
             }
             Self::Evaluate { updated, .. } => updated.is_empty(),
             Self::Settings(_)

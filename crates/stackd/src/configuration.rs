@@ -46,6 +46,9 @@ pub struct Arguments {
     /// The log format
     #[arg(long, value_enum)]
     log_format: Option<LogFormat>,
+    /// Stop all containers, remove the firewall rules and links, and exit. The daemon must be stopped; its state stays
+    #[arg(long)]
+    tear_down: bool,
 }
 
 /// The log format.
@@ -98,6 +101,7 @@ struct File {
     selinux: Option<SelinuxMode>,
     heartbeat: Option<String>,
     node_timeout: Option<String>,
+    slow_node_timeout: Option<String>,
     raft_multiplier: Option<u32>,
     backup_schedule: Option<String>,
     backup_keep: Option<usize>,
@@ -229,10 +233,14 @@ pub struct Configuration {
     pub labels: BTreeMap<String, String>,
     /// What the host states for the scheduler, without the CDI devices that it finds.
     pub capacity: stack_model::capacity::Capacity,
+    /// `--tear-down`.
+    pub tears_down: bool,
     /// The node heartbeat interval. Controllers only.
     pub heartbeat: Option<Duration>,
     /// How long a node may be silent before it is considered down. Controllers only.
     pub node_timeout: Option<Duration>,
+    /// The same for a node whose kernel answers.
+    pub slow_node_timeout: Option<Duration>,
     /// The least multiplier of Raft's timeouts. Controllers only.
     pub raft_multiplier: Option<u32>,
     /// Scheduled backups of the cluster state. Controllers only.
@@ -457,8 +465,10 @@ impl Configuration {
             labels: file.labels,
             capacity: capacity::configured(file.max_tasks, file.generic_resources)
                 .map_err(|reason| ConfigurationError::Capacity { path: path.to_owned(), reason })?,
+            tears_down: arguments.tear_down,
             heartbeat: time("heartbeat", file.heartbeat)?,
             node_timeout: time("node_timeout", file.node_timeout)?,
+            slow_node_timeout: time("slow_node_timeout", file.slow_node_timeout)?,
             raft_multiplier: file.raft_multiplier,
             backups,
             encryption_at_rest: file.encryption_at_rest,

@@ -122,6 +122,7 @@ impl Daemon {
         ]);
         let own = own.with_state(Arc::clone(self)).merge(crate::ingress::routes(served.ingress.clone()));
         router = router.merge(guard::protect(own, routes::HOST_LEAVE, service.clone()));
+        router = router.merge(guard::protect(crate::reach::routes(), routes::HOST_REACH, service.clone()));
         let networks = served.networks.clone();
         let engine = self.engine.clone();
         let Served { loaded, builds, usage, relative, saver, .. } = served;

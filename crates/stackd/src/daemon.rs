@@ -169,6 +169,9 @@ pub async fn run(configuration: Configuration) -> Result<Ending, Failure> {
         network: configuration.network.clone(),
     })
     .await?;
+    if configuration.tears_down {
+        return crate::tear_down::run(&configuration, &engine).await.map(|()| Ending::Final);
+    }
     for warning in engine.warnings() {
         tracing::warn!("{warning}");
     }
@@ -276,6 +279,7 @@ impl Daemon {
             node_heartbeat: self.configuration.heartbeat.unwrap_or(defaults.node_heartbeat),
             image_copies: usize::from(self.configuration.image_copies),
             node_timeout: self.configuration.node_timeout.unwrap_or(defaults.node_timeout),
+            slow_node_timeout: self.configuration.slow_node_timeout.unwrap_or(defaults.slow_node_timeout),
             raft_multiplier: self.configuration.raft_multiplier.unwrap_or(defaults.raft_multiplier),
             ..defaults
         }
@@ -399,7 +403,11 @@ impl Daemon {
     /// Binds the cluster port, so that connections queue instead of being refused.
     pub async fn listen(&self) -> Result<TcpListener, Failure> {
         let listen = *self.listen_address.borrow();
-        TcpListener::bind(listen).await.map_err(|error| format!("cannot listen on {listen}: {error}").into())
+        let listener =
+            TcpListener::bind(listen).await.map_err(|error| format!("cannot listen on {listen}: {error}"))?;
+        // A kernel whose queue is full answers no probes, and a stalled daemon would count as a dead host.
+        nix::sys::socket::listen(&listener, nix::sys::socket::Backlog::MAXCONN)?;
+        Ok(listener)
     }
 
     /// Like `become_member`, for a daemon incarnation that the cluster already knows.
@@ -660,7 +668,8 @@ impl Daemon {
             self.configuration.state_directory.clone(),
         );
         self.member_tasks.spawn(self.member_tasks.token().run_until_cancelled_owned(access));
-        let resources = usage.report(Arc::clone(&session), ingress, paths, self.engine.overlay().port_conflicts());
+        let (conflicts, problems) = (self.engine.overlay().port_conflicts(), stack_agent::doctor::problems::collect);
+        let resources = usage.report(Arc::clone(&session), ingress, paths, conflicts, problems);
         self.member_tasks.spawn(self.member_tasks.token().run_until_cancelled_owned(resources));
         loaded.sharing().begin(&session);
         self.engine.images().share_with(Arc::new(loaded.sharing().clone()));

@@ -20,6 +20,7 @@ mod member_tasks;
 mod membership;
 mod memory;
 mod metrics;
+mod reach;
 mod recovery;
 mod registration;
 mod registry;
@@ -30,6 +31,7 @@ mod sharing;
 mod shutdown;
 mod state_directory;
 mod switch;
+mod tear_down;
 
 use std::process::ExitCode;
 

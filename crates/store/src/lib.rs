@@ -513,6 +513,12 @@ impl Store {
             || metrics.last_quorum_acked.is_some_and(|acked| acked.elapsed() < lately)
     }
 
+    /// For a new leader, once: the one that it has followed, and the time since its last message.
+    #[must_use]
+    pub fn take_predecessor(&self) -> Option<(NodeId, Duration)> {
+        self.inner.neighbours.take_leader().zip(self.inner.neighbours.since_led())
+    }
+
     /// The leader and its current address, if known.
     #[must_use]
     pub fn leader(&self) -> Option<Member> {

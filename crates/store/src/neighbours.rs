@@ -42,6 +42,8 @@ struct Neighbour {
     greeted: BTreeSet<NodeId>,
     /// When a leader was last heard from.
     led: Option<Instant>,
+    /// Its node, until this controller leads.
+    leader: Option<NodeId>,
 }
 
 /// This controller's view of the other controllers.
@@ -122,6 +124,10 @@ impl Neighbours {
     pub(super) fn since_led(&self) -> Option<Duration> {
         self.known().led.map(|led| led.elapsed())
     }
+
+    pub(super) fn take_leader(&self) -> Option<NodeId> {
+        self.known().leader.take()
+    }
 }
 
 impl Greeter for Neighbours {
@@ -168,13 +174,15 @@ impl Greeter for Neighbours {
 
 /// Middleware for the Raft routes: reads the greeting headers of a request, and adds them to the response.
 pub(super) async fn greet(Shared(neighbours): Shared<Arc<Neighbours>>, request: Request, next: Next) -> Response {
-    if let Some(Peer::Node { id, .. }) = request.extensions().get::<Peer>() {
-        neighbours.greeted(*id, request.headers());
+    let sender = request.extensions().get::<Peer>().and_then(Peer::node).map(|(node, _)| node);
+    if let Some(sender) = sender {
+        neighbours.greeted(sender, request.headers());
     }
     let is_by_leader = request.uri().path() == network::APPEND;
     let mut response = next.run(request).await;
     if is_by_leader && response.status().is_success() {
-        neighbours.known().led = Some(Instant::now());
+        let mut known = neighbours.known();
+        (known.led, known.leader) = (Some(Instant::now()), sender);
     }
     response.headers_mut().extend(neighbours.greeting());
     response

@@ -29,6 +29,8 @@ pub struct Tuning {
     pub node_heartbeat: Duration,
     /// A node that is silent for this long is down.
     pub node_timeout: Duration,
+    /// The same for a node whose kernel answers.
+    pub slow_node_timeout: Duration,
     /// A new leader declares no node down before this time and `node_timeout` have passed.
     pub leader_grace: Duration,
     /// How long node reports are batched under load before they are proposed.
@@ -71,6 +73,7 @@ impl Default for Tuning {
             snapshot_timeout: Duration::from_secs(60),
             node_heartbeat: Duration::from_millis(500),
             node_timeout: Duration::from_millis(2500),
+            slow_node_timeout: Duration::from_secs(30),
             leader_grace: Duration::from_secs(3),
             report_delay: Duration::from_millis(20),
             certificate_lifetime: Duration::from_secs(90 * 24 * 3600),

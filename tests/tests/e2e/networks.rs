@@ -340,7 +340,7 @@ fn ask_name(name: &str) -> Result<Vec<Ipv4Addr>, String> {
 
 #[test]
 fn stackd_restart_does_not_disrupt_traffic() {
-    let cluster = failover_cluster(2, 1, &[]);
+    let cluster = failover_cluster(2, 1, &["--set", "slow_node_timeout=0s"]);
     let path = cluster.file("net.yml", &file(2, "one", "stop-first"));
     cluster.stack_ok(&["deploy", &path]);
     cluster.wait_ready("net/web", 2);

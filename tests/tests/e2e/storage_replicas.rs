@@ -160,7 +160,7 @@ fn a_snapshot_from_after_the_start_of_the_only_writer_is_reported() {
 
 #[test]
 fn a_drain_fails_if_its_host_dies_before_an_anonymous_volume_has_moved() {
-    let cluster = cluster(3, 1, &["--set", "node_timeout=15s"]);
+    let cluster = cluster(3, 1, &["--set", "node_timeout=15s", "--set", "slow_node_timeout=0s"]);
     deploy(&cluster, &[("db", "volumes: ['/data']")]);
     shell(&cluster, "shop/db", "echo precious >/data/rows");
     let host = host_of(&cluster, "shop/db");

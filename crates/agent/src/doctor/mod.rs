@@ -3,7 +3,9 @@
 //! All hosts simultaneously send probes to the overlay network port and listen for each other's. They capture the
 //! packets with a raw socket, because the kernel owns the port and drops everything except VXLAN.
 
+mod neighbours;
 mod networks;
+pub mod problems;
 mod space;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -264,6 +266,7 @@ fn check_engine(engine: &Engine) -> Vec<Finding> {
     let reported = engine.warnings().into_iter().chain(engine.networks().warnings());
     let mut findings: Vec<Finding> =
         reported.map(|text| Finding::of("engine", Verdict::Warning, text, "see the stackd log for details")).collect();
+    findings.extend(neighbours::check(engine.networks().link_prefix()));
     let users = engine.isolation().user_namespaces();
     if users.by_default && engine.isolation().user_namespaces_error().is_none() {
         let text = format!("enabled for containers, with {} host ids starting at {}", users.ids.count, users.ids.first);

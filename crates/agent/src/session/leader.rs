@@ -48,6 +48,17 @@ impl Leader {
         Self { connect, known, confirmed: watch::Sender::new(0), metrics }
     }
 
+    pub(super) fn address(&self) -> Option<SocketAddr> {
+        self.known.lock().current.as_ref().map(|current| current.address)
+    }
+
+    /// One with connections of its own, which tries `first` first.
+    pub(super) fn separate(&self, first: Option<SocketAddr>) -> Self {
+        let mut controllers = self.known.lock().controllers.clone();
+        controllers.sort_by_key(|address| Some(*address) != first);
+        Self::new(controllers, Arc::clone(&self.connect), self.metrics.clone())
+    }
+
     /// Returns whether the addresses have changed.
     pub(super) fn set_controllers(&self, controllers: &[SocketAddr]) -> bool {
         let mut known = self.known.lock();

@@ -5,6 +5,7 @@
 
 mod leader;
 mod shutdown;
+mod standby_heartbeats;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -134,6 +135,7 @@ pub struct Session {
     /// The node's controller role, as of the last heartbeat.
     seat: watch::Sender<Option<Seat>>,
     shutdown: watch::Sender<Shutdown>,
+    accepted: Mutex<Option<standby_heartbeats::Accepted>>,
 }
 
 impl Session {
@@ -171,11 +173,16 @@ impl Session {
             older_leader: Mutex::default(),
             seat: watch::Sender::new(None),
             shutdown: watch::Sender::new(Shutdown::No),
+            accepted: Mutex::default(),
         }
     }
 
     pub(crate) fn has_leader(&self) -> bool {
         self.has_leader.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn clone_address(&self) -> Option<SocketAddr> {
+        self.config.clone_address.get()
     }
 
     /// Asks the cluster to remove this host.
@@ -218,6 +225,7 @@ impl Session {
 
     /// Runs until `stop`.
     pub async fn run(self: Arc<Self>, stop: CancellationToken) {
+        let _standby = self.start_standby_heartbeats();
         let session = self;
         let heartbeat = Arc::clone(&session);
         let assignment = Arc::clone(&session);
@@ -339,6 +347,7 @@ impl Session {
                     if failures >= FAILURES_BEFORE_WARNING {
                         tracing::info!("the leader is responding again");
                     }
+                    self.note_heartbeat(every);
                     failures = 0;
                     backoff.reset();
                     self.keys.acknowledge(response.keys_in_force);

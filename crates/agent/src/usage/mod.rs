@@ -24,7 +24,7 @@ use stack_api::tasks::usage::{HostUsage, TaskUsage};
 use stack_api::usage_history::{HostHistory, HostHistoryRequest, HostLoad, UsageTotals};
 use stack_engine::Engine;
 use stack_engine::container::{Container, ContainerState};
-use stack_model::alert::{BrokenPath, MemoryUsage, OOM_WINDOW, PortConflict};
+use stack_model::alert::{BrokenPath, HostProblem, MemoryUsage, OOM_WINDOW, PortConflict};
 use stack_model::{ServiceKey, TaskId};
 use stack_network::{Firewalls, overlay};
 use stack_proxy::protocol::RequestCounts;
@@ -195,12 +195,13 @@ impl Usage {
     }
 
     /// Tells the leader what its alerts need to know of this host. Never returns.
-    pub async fn report(
+    pub async fn report<F: Future<Output = Vec<HostProblem>>>(
         self,
         session: Arc<Session>,
         ingress: Ingress,
         mut paths: watch::Receiver<Option<BTreeSet<BrokenPath>>>,
         mut conflicts: watch::Receiver<BTreeSet<overlay::PortConflict>>,
+        find_problems: fn(Engine, Option<std::net::SocketAddr>) -> F,
     ) {
         let firewalls = Firewalls::open().ok();
         ingress.until_known().await;
@@ -214,7 +215,9 @@ impl Usage {
             let convert =
                 |&overlay::PortConflict { protocol, port, is_forwarded }| PortConflict { port, protocol, is_forwarded };
             let port_conflicts = conflicts.borrow_and_update().iter().map(convert).collect();
+            let problems = find_problems(self.engine.clone(), session.clone_address()).await;
             let report = |node| ResourceReport {
+                problems,
                 node,
                 disk,
                 memory: memory(),

@@ -189,5 +189,9 @@ pub fn public_part(problem: &Problem) -> Option<Problem> {
         // The others name volumes.
         public.details.retain(|detail| detail.starts_with(NO_HEARTBEATS));
     }
+    if problem.key.starts_with(super::notices::DAEMON_KEY) {
+        // They may name containers.
+        public.details.clear();
+    }
     Some(public)
 }

@@ -21,6 +21,7 @@ use crate::request::Timeouts;
 pub const LAST_LINES: u64 = 10;
 /// Maximum duration of one long poll.
 const MAX_LONG_POLL: Milliseconds = Milliseconds(2_000);
+const RETRY: Milliseconds = Milliseconds(200);
 /// A process that exits at once is ready until its host has reported that.
 const MIN_RUN: Milliseconds = Milliseconds(1_000);
 
@@ -114,6 +115,7 @@ pub async fn wait_for(client: &Client, stack: &str, goal: Goal<'_>, timeout: Tim
     let mut progress = Progress::new(output::is_progress_on_terminal());
     let (mut wait, mut last) = (None, None);
     let mut others: Vec<String> = Vec::new();
+    let (mut are_hosts_confirmed, mut silent) = (goal.revision.is_none() || goal.is_own, Vec::<String>::new());
     while let Some(mut status) = follower.next(wait).await? {
         if status.stack.is_none() {
             return Err(removed(stack));
@@ -147,6 +149,16 @@ pub async fn wait_for(client: &Client, stack: &str, goal: Goal<'_>, timeout: Tim
             progress::ignore_updates(&mut status, goal.must_run);
         }
         match progress.evaluate(&status, goal.stable, output::now()) {
+            // The status must be newer than the responses of its hosts.
+            Outcome::Done if !are_hosts_confirmed => {
+                let now = silent_nodes(client, stack, timeout).await?;
+                for node in now.iter().flatten().filter(|node| !silent.contains(node)) {
+                    output::progress(&format!("{node} does not respond; waiting for it, or for its tasks to move"));
+                }
+                are_hosts_confirmed = now.as_ref().is_some_and(Vec::is_empty);
+                silent = now.unwrap_or(silent);
+                wait = Some(if are_hosts_confirmed { Milliseconds(0) } else { RETRY });
+            }
             Outcome::Done => {
                 // No release has watched the tasks of a deploy that changed nothing.
                 if goal.revision.is_some() && !goal.is_own {
@@ -172,8 +184,20 @@ pub async fn wait_for(client: &Client, stack: &str, goal: Goal<'_>, timeout: Tim
     let waiting: Vec<String> = services
         .filter_map(|service| Some(format!("{}: {}", service.key.service, service.unplaced.as_ref()?.reason)))
         .chain(failed)
+        .chain(silent.iter().map(|node| format!("{node} does not respond")))
         .collect();
     Err(timed_out(&follower, last.as_ref(), &waiting).await)
+}
+
+/// The hosts of a stack that count as up, but do not respond. `None` while the cluster cannot be reached.
+async fn silent_nodes(client: &Client, stack: &str, timeout: Timeouts) -> Result<Option<Vec<String>>, Failure> {
+    match client.invoke(routes::STACK_SILENT_NODES, &[stack], timeout.quick()).await.map_err(Failure::from) {
+        Ok(nodes) => Ok(Some(nodes)),
+        Err(failure) if failure.code == ExitCode::Unreachable => Ok(None),
+        // Earlier releases lack the route.
+        Err(failure) if failure.code == ExitCode::NotFound => Ok(Some(Vec::new())),
+        Err(failure) => Err(failure),
+    }
 }
 
 /// Waits for the leader's verdict. If the release is rolled back as a whole, also waits for that rollback.

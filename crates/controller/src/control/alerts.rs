@@ -9,11 +9,12 @@ use stack_alerts::message::Message;
 use stack_alerts::{Evaluator, Retry, Sender, rules};
 use stack_api::alerts::ResourceReport;
 use stack_faults::Backoff;
-use stack_model::alert::{AlertReceiver, DiskUsage};
+use stack_model::alert::{AlertReceiver, DiskUsage, HostProblem, Suspicion};
 use stack_model::node::{PROTOCOL_0_3, PROTOCOL_0_4};
 use stack_model::{NodeId, TaskId};
 use stack_planner::alerts::{AlertChange, Observations};
 use stack_planner::{Command, State};
+use tokio::sync::watch;
 
 use super::driver::{Next, Pass, Step, compute};
 use super::jobs::Jobs;
@@ -31,6 +32,7 @@ const VOTE_TIMEOUT: Duration = Duration::from_secs(30);
 /// A disk stays nearly full until it is this far below the threshold.
 const DISK_HYSTERESIS_PERCENT: u8 = 2;
 const MAX_TEXT_CHARACTERS: usize = 300;
+const MAX_HOST_PROBLEMS: usize = 10;
 /// The number of notifications in one message.
 const MAX_BATCH: usize = 100;
 /// The pause after a message. Slack accepts one each second.
@@ -75,6 +77,22 @@ fn texts(
     state.nodes.keys().filter(|_| state.controllers_support(PROTOCOL_0_4)).filter_map(text).collect()
 }
 
+/// Pure. As [`low_memory`].
+fn host_problems(state: &State, reported: &BTreeMap<NodeId, ResourceReport>) -> BTreeMap<NodeId, Vec<HostProblem>> {
+    let short = |text: &String| text.chars().take(MAX_TEXT_CHARACTERS).collect();
+    let limited = |one: &HostProblem| HostProblem {
+        subject: short(&one.subject),
+        text: short(&one.text),
+        remedy: short(&one.remedy),
+    };
+    let of_node = |node: &NodeId| {
+        let known = state.alerts.observations.host_problems.get(node);
+        let problems = reported.get(node).map(|report| &report.problems).or(known).filter(|all| !all.is_empty())?;
+        Some((*node, problems.iter().take(MAX_HOST_PROBLEMS).map(limited).collect()))
+    };
+    state.nodes.keys().filter(|_| state.controllers_support(PROTOCOL_0_4)).filter_map(of_node).collect()
+}
+
 /// Pure. A node speaks only for its own tasks.
 fn oom_kills(state: &State, reported: &BTreeMap<NodeId, ResourceReport>) -> BTreeSet<TaskId> {
     let node_of = |task: &TaskId| state.tasks.get(task).map(|task| task.node);
@@ -102,20 +120,28 @@ impl Debounce {
     }
 }
 
-#[derive(Default)]
 pub(super) struct Evaluation {
+    suspects: watch::Receiver<BTreeMap<NodeId, Suspicion>>,
     evaluator: Evaluator,
     silent: Debounce,
     without_vote: Debounce,
     /// The revision and the time of the last evaluation.
     last: Option<(u64, Instant)>,
+    paused_until: Instant,
 }
 
 impl Evaluation {
     pub(super) fn new(control: &Control) -> Self {
         control.inner.resources.lock().clear();
         control.inner.last_heard.lock().clear();
-        Self::default()
+        Self {
+            suspects: control.inner.suspects.subscribe(),
+            evaluator: Evaluator::default(),
+            silent: Debounce::default(),
+            without_vote: Debounce::default(),
+            last: None,
+            paused_until: Instant::now(),
+        }
     }
 
     fn observe(&mut self, control: &Control, state: &State) -> Observations {
@@ -138,7 +164,11 @@ impl Evaluation {
         };
         let last_heard = control.inner.last_heard.lock().clone();
         let has_heartbeats = |node: &NodeId| last_heard.get(node).is_some_and(|at| at.elapsed() < SILENCE_TIMEOUT);
+        let mut suspects = self.suspects.borrow().clone();
+        suspects.retain(|_, _| state.controllers_support(PROTOCOL_0_4));
         Observations {
+            suspects,
+            host_problems: host_problems(state, &reported),
             broken_paths: rules::broken_paths(state, control.inner.store.time(), paths, has_heartbeats),
             port_conflicts: rules::port_conflicts(state, |node| Some(&reported.get(node)?.port_conflicts)),
             full_disks: full_disks(state, &reported),
@@ -166,6 +196,9 @@ impl Step for Evaluation {
         if observations != state.alerts.observations {
             store.propose(&Command::ChangeAlerts { change: AlertChange::Observe(observations) }).await?;
         }
+        if let Some(rest) = self.paused_until.checked_duration_since(Instant::now()) {
+            return Ok(Next::after(rest));
+        }
         let is_current =
             |(revision, at): (u64, Instant)| revision == state.revision && at.elapsed() < IDLE_EVALUATION_INTERVAL;
         if self.evaluator.is_idle() && self.last.is_some_and(is_current) {
@@ -175,10 +208,17 @@ impl Step for Evaluation {
         self.last = Some((state.revision, started));
         let (findings, state) = compute(move || (rules::find(&state, now), state)).await?;
         let pause = (started.elapsed() * PAUSE_FACTOR).clamp(EVALUATION_INTERVAL, IDLE_EVALUATION_INTERVAL / 4);
+        self.paused_until = started + pause;
         if let Some(change) = self.evaluator.evaluate(&state, findings, now) {
             store.propose(&Command::ChangeAlerts { change }).await?;
         }
         Ok(Next::after(pause))
+    }
+
+    /// A suspicion may last only a second.
+    async fn job_ended(&mut self) {
+        // The sender lives as long as the steps.
+        let _ = self.suspects.changed().await;
     }
 }
 

@@ -13,6 +13,7 @@ mod members;
 mod moves;
 mod pace;
 mod planning;
+pub(crate) mod probes;
 pub(crate) mod proxies;
 pub mod sources;
 mod standby;
@@ -27,10 +28,11 @@ use parking_lot::{Mutex, MutexGuard};
 use stack_api::alerts::ResourceReport;
 use stack_api::session::Life;
 use stack_leader::{CaRotation, images};
+use stack_model::alert::Suspicion;
 use stack_model::{NodeId, Report};
 use stack_planner::{Applied, Command};
 use stack_store::{MAX_COMMAND, ProposeError, Store};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
 use self::driver::{Health, NamedStep, Proposing};
@@ -59,6 +61,11 @@ struct Inner {
     /// Nodes that sent a heartbeat since the last tick.
     heard: Mutex<BTreeSet<NodeId>>,
     last_heard: Mutex<BTreeMap<NodeId, std::time::Instant>>,
+    /// The connections on which each node has sent heartbeats.
+    sockets: Mutex<BTreeMap<NodeId, Vec<std::sync::Weak<std::os::fd::OwnedFd>>>>,
+    suspects: watch::Sender<BTreeMap<NodeId, Suspicion>>,
+    /// When this controller last gave up the leadership because it got no heartbeats.
+    resigned: Mutex<Option<Instant>>,
     /// The incarnation that represents each node.
     incarnations: Mutex<Incarnations>,
     /// The hosts that have or are receiving image blobs.
@@ -96,6 +103,9 @@ impl Control {
             metrics,
             heard: Mutex::default(),
             last_heard: Mutex::default(),
+            sockets: Mutex::default(),
+            suspects: watch::Sender::default(),
+            resigned: Mutex::default(),
             incarnations,
             sources: Mutex::default(),
             reports,

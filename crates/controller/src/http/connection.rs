@@ -1,7 +1,8 @@
 //! What a listener knows about a connection, and the authentication of its requests.
 
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::os::fd::OwnedFd;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use axum::body::{Body, HttpBody as _};
@@ -25,6 +26,8 @@ pub struct Connection {
     pub address: SocketAddr,
     pub certificate: Option<PeerCertificate>,
     pub trust: watch::Receiver<Arc<Trust>>,
+    /// Of a node's connection, while it is open.
+    pub(super) socket: Weak<OwnedFd>,
     /// Cancelled by the first valid token. That lifts the limits of a connection without a certificate.
     pub(super) authenticated: CancellationToken,
 }

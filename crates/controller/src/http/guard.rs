@@ -116,6 +116,12 @@ async fn enter(State(guard): State<Guard>, request: Request, next: Next) -> Resp
         }
         Err(denied) => denied.into_response(),
     };
+    if route.name == routes::NODE_HEARTBEAT.name
+        && response.status().is_success()
+        && let (Some((node, _)), Some(connection)) = (client.peer.node(), &client.connection)
+    {
+        service.control().note_socket(node, &connection.socket);
+    }
     if let Some(reason) = client.log_denial(&response) {
         guard.throttle(&client, |throttle, address| throttle.note_failure(address, Instant::now()));
         context.audit_denial(client.uri.path(), reason);

@@ -1,8 +1,11 @@
 //! Requests between controllers.
 
+use std::collections::BTreeSet;
+
 use axum::Json;
 use axum::body::Bytes;
 use axum::extract::State;
+use stack_model::NodeId;
 use stack_model::event::Event;
 use stack_store::{Forwarded, ReadIndex, Store};
 
@@ -25,4 +28,11 @@ pub(super) async fn read_index(State(store): State<Store>) -> Result<Json<ReadIn
 /// The body is the revision after which the caller lacks events.
 pub(super) async fn events(State(service): State<ServiceLayer>, after: String) -> Json<Vec<Event>> {
     Json(service.events_after(after.parse().unwrap_or(0)))
+}
+
+pub(super) async fn silent_nodes(
+    State(service): State<ServiceLayer>,
+    Json(nodes): Json<BTreeSet<NodeId>>,
+) -> Json<BTreeSet<NodeId>> {
+    Json(service.control().silent_among(nodes).await)
 }

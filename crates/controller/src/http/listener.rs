@@ -2,6 +2,7 @@
 
 use std::io;
 use std::net::SocketAddr;
+use std::os::fd::AsFd as _;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -132,8 +133,10 @@ pub async fn serve_tls(
             };
             let is_stranger = matches!(peer, Peer::Anonymous | Peer::Ended(_));
             let (authenticated, close) = (CancellationToken::new(), stop.child_token());
+            let socket = peer.node().and_then(|_| stream.get_ref().0.as_fd().try_clone_to_owned().ok()).map(Arc::new);
             let connection = Connection {
                 address,
+                socket: socket.as_ref().map(Arc::downgrade).unwrap_or_default(),
                 certificate: certificate.clone(),
                 trust: trust.clone(),
                 authenticated: authenticated.clone(),

@@ -21,6 +21,7 @@ use stack_routing::{BodyLimit, Endpoint, post};
 
 pub use self::extract::RequestId;
 use crate::control::events::PEER_EVENTS;
+use crate::control::probes::SILENT_NODES;
 use crate::service::ServiceLayer;
 
 /// The default limit of a JSON body.
@@ -38,7 +39,8 @@ pub(crate) fn router(service: &ServiceLayer) -> Router {
     let internal = Router::new()
         .route(stack_store::PROPOSE, post(internal::propose).layer(DefaultBodyLimit::max(stack_store::MAX_COMMAND)))
         .route(stack_store::READ_INDEX, post(internal::read_index));
-    let events = Router::new().route(PEER_EVENTS, post(internal::events)).with_state(service.clone());
+    let events = Router::new().route(PEER_EVENTS, post(internal::events));
+    let events = events.route(SILENT_NODES, post(internal::silent_nodes)).with_state(service.clone());
     let internal = guard::protect(internal.with_state(store.clone()).merge(events), INTERNAL, Some(service.clone()));
     let raft = guard::protect(store.raft_router(), RAFT, Some(service.clone()));
     public_routes(service).layer(from_fn_with_state(stale, stale_read::respond)).merge(internal).merge(raft)

@@ -14,7 +14,8 @@ use super::node_auth::{OwnBody, OwnQuery};
 use crate::service::{
     Context, alerts, audit, backup, builds, bundle, ca, changes, cluster, cluster_images, doctor, events, history,
     ingress, jobs, networks, nodes, one_off, proxy, rebalance, registry, releases, roles, secrets, session, sharing,
-    shipping, stacks, standby, task_streams, tasks, usage, usage_history, users, volume_backups, volume_data, volumes,
+    shipping, silent_nodes, stacks, standby, task_streams, tasks, usage, usage_history, users, volume_backups,
+    volume_data, volumes,
 };
 
 /// The body limit for build requests, which include the Dockerfile and secrets.
@@ -110,6 +111,7 @@ fn stacks_and_tasks() -> Vec<Endpoint<()>> {
         json!(EDIT_STACK => changes::edit, Named(name), Timeout(deadline), Body(body)).max_body(MAX_COMMAND),
         json!(REMOVE_STACK => stacks::remove, Named(name)),
         json!(PREVIEW_MOUNT => shipping::preview, Named(name), Body(body)).max_body(MAX_LISTING_BYTES),
+        json!(STACK_SILENT_NODES => silent_nodes::of_stack, Named(name)),
         json!(STACK_STATUS => stacks::status, Named(name), Query(query)),
         json!(STACK_HISTORY => history::list, Named(name)),
         json!(ROLLBACK => history::rollback, Named(name), Query(query), Body(body)),

@@ -60,7 +60,7 @@ pub async fn status(context: &Context) -> Result<StatusView, Failure> {
 
 fn status_view(context: &Context, state: &State) -> StatusView {
     let (alerts, time) = (&state.alerts, context.store.time());
-    let problems = rules::find(state, time).into_iter().filter_map(|finding| {
+    let problems = rules::find(state, time).into_iter().chain(rules::notices(state)).filter_map(|finding| {
         let alerted_at = alerts.open.get(&finding.problem.key).map(|open| open.alert.opened_at);
         (!finding.is_harmless_start() || alerted_at.is_some()).then_some(())?;
         let problem = visible(context, finding.problem)?;

@@ -13,7 +13,7 @@ use stack_identity::mesh::with_request_id;
 use stack_model::{Node, NodeId, Readiness, Timestamp};
 use stack_store::{clock, now};
 
-use super::{Context, Failure, doctor_volumes, ingress_checks};
+use super::{Context, Failure, doctor_ports, doctor_volumes, ingress_checks};
 
 /// The checks take about three seconds.
 const HOST_TIMEOUT: Duration = Duration::from_secs(20);
@@ -52,7 +52,11 @@ pub async fn examine(context: &Context) -> Result<ExaminationView, Failure> {
             (node.id, response.map(|response| (response, now())))
         }
     }));
-    let (responses, (mut of_proxies, of_routes)) = tokio::join!(responses, ingress_checks::examine(context, &state));
+    let entrances = async {
+        let (of_proxies, of_routes) = ingress_checks::examine(context, &state).await;
+        (doctor_ports::examine(&context.store, &state, &of_proxies).await, of_proxies, of_routes)
+    };
+    let (responses, (mut of_ports, mut of_proxies, of_routes)) = tokio::join!(responses, entrances);
     let responses: BTreeMap<NodeId, HostResponse> = responses.into_iter().collect();
     let mut nodes: Vec<&Node> = state.nodes.values().collect();
     nodes.sort_by(|one, other| one.name.cmp(&other.name));
@@ -60,6 +64,7 @@ pub async fn examine(context: &Context) -> Result<ExaminationView, Failure> {
     for (examined, node) in view.nodes.iter_mut().zip(&nodes) {
         examined.findings.extend(doctor_volumes::of_node(&state, node, context.store.time()));
         examined.findings.extend(of_proxies.remove(&node.name).into_iter().flatten());
+        examined.findings.extend(of_ports.remove(&node.id).into_iter().flatten());
         if state.alerts.observations.silent_controllers.contains(&node.id) {
             let remedy = "free space on its disk if that is full, and see `journalctl -u stackd` there";
             examined.findings.push(Finding::of(

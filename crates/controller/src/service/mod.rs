@@ -28,6 +28,7 @@ mod confinement;
 mod data_warnings;
 mod deadline;
 pub mod doctor;
+mod doctor_ports;
 mod doctor_volumes;
 mod error;
 pub mod events;
@@ -62,6 +63,7 @@ pub mod session;
 pub mod sharing;
 pub mod shipping;
 mod signed;
+pub mod silent_nodes;
 pub mod stacks;
 pub mod standby;
 pub mod task_streams;
@@ -117,6 +119,10 @@ impl ServiceLayer {
 
     pub(crate) const fn store(&self) -> &Store {
         &self.store
+    }
+
+    pub(crate) const fn control(&self) -> &Control {
+        &self.control
     }
 
     /// The recent events after a revision, for a controller that has missed them.

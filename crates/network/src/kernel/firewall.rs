@@ -11,6 +11,8 @@ use super::{KernelError, RulesSocket, refused};
 const TABLE: &str = "filter";
 const CHAIN: &str = "FORWARD";
 const INPUT: &str = "INPUT";
+/// The start of the warning about a chain with a drop policy.
+pub const CHAIN_WARNING: &str = "the nftables chain";
 
 /// The comment that marks our rules in a foreign chain.
 fn mark(table: &str, bridge: &str, direction: &str) -> String {
@@ -55,7 +57,7 @@ pub(super) fn open_firewalls_by(
             let_through(connection, &chain, table, &concerned)?;
         } else if !concerned.is_empty() {
             warnings.push(format!(
-                "the nftables chain `{} {} {}` drops forwarded packets; containers have no connectivity unless it \
+                "{CHAIN_WARNING} `{} {} {}` drops forwarded packets; containers have no connectivity unless it \
                  accepts traffic from and to the interfaces {}",
                 chain.family,
                 chain.table,
@@ -92,6 +94,15 @@ impl Firewalls {
     /// Fails if the kernel has no nftables.
     pub fn open() -> Result<Self, KernelError> {
         RulesSocket::open(None).map(Self)
+    }
+
+    /// Whether a table of this name filters forwarded packets.
+    ///
+    /// # Errors
+    /// Fails if the kernel does not list its chains.
+    pub fn has_forward_chain(&self, table: &str) -> Result<bool, KernelError> {
+        let chains = self.0.chains().map_err(refused(|| "list the nftables chains".to_owned()))?;
+        Ok(chains.iter().any(|chain| chain.sees_forwarded && chain.table == table))
     }
 
     /// The family, table and name of a chain that surely drops all new IPv4 connections from and to containers.

@@ -15,7 +15,7 @@ use std::os::fd::AsFd;
 
 pub use children::{delete_child, has_child, has_kind, make_child, make_parent};
 pub use conntrack::{delete_flows, flush_flows_to, flush_relayed_flows, flush_stale_flows, flush_unreplied_flows};
-pub use firewall::{Firewalls, OwnLinks, close_firewalls, open_firewalls};
+pub use firewall::{CHAIN_WARNING, Firewalls, OwnLinks, close_firewalls, open_firewalls};
 pub use links::{
     LinkPlan, assign_address6, default_route_mtu, delete_link, ensure_bridge, host_routes, join_bridge, link_index,
     loopback_up, make_link, open_in, other_links, own_links, set_default_routes,

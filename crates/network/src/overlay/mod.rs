@@ -26,7 +26,6 @@ mod state;
 mod tests;
 
 pub use errors::{OverlayAttachError, OverlayFailure, OverlayFailures, OverlayOpenError, OverlaySetError};
-#[cfg(test)]
 pub(crate) use names::is_own as is_own_link;
 pub use overlay_networks::{Overlay, OverlayContainer, Reconciled};
 pub use port_claims::PortConflict;

@@ -1,9 +1,11 @@
 //! Simulated controllers: one replicated state and a leader. Raft is modelled by its guarantees: entries are totally
 //! ordered, and a previous leader's proposal may be lost or committed late.
 
-use stack_leader::liveness::Liveness;
+use std::collections::BTreeMap;
+
+use stack_leader::liveness::{Liveness, Timeouts};
 use stack_leader::{CaRotation, Decision, Now, PureStep, backups, images};
-use stack_model::{Draining, Milliseconds, NodeId, Report, Timestamp};
+use stack_model::{Draining, Milliseconds, NodeId, Readiness, Report, Timestamp};
 use stack_planner::{Applied, Command, Entry, Planner, Rejected, State, apply, assignment, is_acknowledgement_awaited};
 
 use super::world::{EPOCH, Event, World};
@@ -11,6 +13,8 @@ use crate::cluster::checked_plan;
 
 /// The heartbeat timeout after which a node is down, as in the real controllers.
 const HEARTBEAT_TIMEOUT: Milliseconds = Milliseconds(2_500);
+/// Shorter than the real one, so that faults outlast it.
+const SLOW_TIMEOUT: Milliseconds = Milliseconds(6_000);
 const LIVENESS_TICK: u64 = 250;
 const IMAGE_COPIES: usize = 2;
 
@@ -31,9 +35,18 @@ pub(super) struct Leader {
     pub(super) alerts: stack_alerts::Evaluator,
 }
 
+/// The last times of a host in this term, to check the liveness against.
+#[derive(Debug, Clone, Copy, Default)]
+struct Signs {
+    heartbeat: Option<u64>,
+    reachable: u64,
+    unreachable: u64,
+}
+
 #[derive(Debug, Clone)]
 pub(super) struct Steps {
     liveness: Liveness,
+    signs: BTreeMap<NodeId, Signs>,
     pub(super) backups: backups::Backups,
     /// When the backups are checked next.
     pub(super) backups_at: u64,
@@ -45,7 +58,13 @@ pub(super) struct Steps {
 impl Default for Steps {
     fn default() -> Self {
         Self {
-            liveness: Liveness::new(Milliseconds(LIVENESS_TICK), HEARTBEAT_TIMEOUT, HEARTBEAT_TIMEOUT),
+            liveness: Liveness::new(Timeouts {
+                tick: Milliseconds(LIVENESS_TICK),
+                dead: HEARTBEAT_TIMEOUT,
+                slow: SLOW_TIMEOUT,
+                grace: HEARTBEAT_TIMEOUT,
+            }),
+            signs: BTreeMap::new(),
             backups: backups::Backups::default(),
             backups_at: 0,
             image_copies: images::Copies::new(IMAGE_COPIES),
@@ -240,7 +259,14 @@ impl World {
         self.run_step(|steps| &mut steps.image_pruning)?;
         self.run_step(|steps| &mut steps.ca_rotation)?;
         let now = self.leader_now();
-        let nodes = self.leader.steps.liveness.decide(&self.state, now.cluster);
+        let verdicts = self.leader.steps.liveness.decide(&self.state, now.cluster);
+        for node in
+            verdicts.probes.iter().filter(|node| self.hosts.get(node).is_some_and(|host| host.up && host.connected))
+        {
+            self.leader.steps.liveness.answered(*node);
+        }
+        self.check_liveness(&verdicts.changes)?;
+        let nodes = verdicts.changes;
         if nodes.is_empty() {
             return Ok(());
         }
@@ -252,7 +278,33 @@ impl World {
         self.commit(Command::SetReadiness { nodes }).map(drop)
     }
 
+    /// A host without a sign of life goes down in time. One that has only lost its agent stays, for a limited time.
+    fn check_liveness(&mut self, changes: &BTreeMap<NodeId, Readiness>) -> Result<(), String> {
+        let now = self.now;
+        self.leader.steps.signs.retain(|node, _| self.state.nodes.contains_key(node));
+        for (node, host) in self.hosts.iter().filter(|(node, _)| self.state.nodes.contains_key(*node)) {
+            let is_new = !self.leader.steps.signs.contains_key(node);
+            let signs = self.leader.steps.signs.entry(*node).or_insert(Signs { reachable: now, ..Signs::default() });
+            *(if host.up && host.connected { &mut signs.reachable } else { &mut signs.unreachable }) = now;
+            if is_new || !self.state.is_up(*node) || self.state.restored_at.is_some() {
+                continue;
+            }
+            let (is_down, margin) = (changes.get(node) == Some(&Readiness::Down), 2 * LIVENESS_TICK);
+            let silence = signs.heartbeat.map(|heartbeat| now - heartbeat);
+            let is_overdue = now - signs.reachable > HEARTBEAT_TIMEOUT.0 + margin
+                || silence.is_some_and(|silence| silence > SLOW_TIMEOUT.0 + margin);
+            let is_only_slow =
+                signs.heartbeat > Some(signs.unreachable) && silence.is_some_and(|silence| silence < SLOW_TIMEOUT.0);
+            if if is_down { is_only_slow } else { is_overdue } {
+                return Err(format!("{} is down: {is_down}, at {now} after {signs:?}", host.name));
+            }
+        }
+        Ok(())
+    }
+
     pub(super) fn hear(&mut self, node: NodeId) {
+        let signs = self.leader.steps.signs.entry(node).or_default();
+        (signs.heartbeat, signs.reachable) = (Some(self.now), self.now);
         self.leader.steps.liveness.heard([node]);
     }
 

@@ -27,7 +27,7 @@ impl World {
             1 | 2 => {
                 self.tell(|_| format!("fault: the agent of {name} is killed"));
                 self.kill_agent(node);
-                let after = self.dice.between(20, 4_000);
+                let after = self.dice.between(20, 8_000);
                 self.schedule(after, Event::AgentReturns { node });
             }
             3 | 4 => {

@@ -217,7 +217,7 @@ fn routes_that_cannot_work_are_rejected_and_secrets_are_served() {
 
 #[test]
 fn a_change_that_breaks_or_opens_a_route_is_not_silent() {
-    let cluster = failover_cluster(2, 1, &[]);
+    let cluster = failover_cluster(2, 1, &["--set", "slow_node_timeout=0s"]);
     let file = |port: u16, admin: &str| {
         let rest = format!(
             "  admin: {{image: 'busybox:test', command: [sleep, '9999'], stop_grace_period: 0s, x-stack-ingress: [{admin}]}}"

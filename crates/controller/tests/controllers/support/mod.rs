@@ -58,7 +58,8 @@ impl ImageResolver for Registry {
 }
 
 pub fn tuning() -> Tuning {
-    Tuning { leader_grace: Duration::from_secs(3), ..Tuning::default() }
+    // All hosts share one kernel, which answers for the stopped ones.
+    Tuning { leader_grace: Duration::from_secs(3), slow_node_timeout: Duration::ZERO, ..Tuning::default() }
 }
 
 pub fn description(name: &str) -> NodeDescription {
