@@ -13,10 +13,12 @@ use crate::failure::{ExitCode, Failure};
 const SCRIPT: &str = include_str!("remote/install.sh");
 const PROGRAMS: [&str; 5] = ["stack", "stackd", "stack-shim", "stack-tunnel", "stack-proxy"];
 /// The files that `deploy/install` installs in addition to the binaries.
-const FILES: [(&str, &str); 6] = [
+const FILES: [(&str, &str); 8] = [
     ("install", include_str!("../../../deploy/install")),
     ("stackd.toml", include_str!("../../../deploy/stackd.toml")),
     ("systemd/stackd.service", include_str!("../../../deploy/systemd/stackd.service")),
+    ("systemd/00-stack.network", include_str!("../../../deploy/systemd/00-stack.network")),
+    ("NetworkManager/90-stack.conf", include_str!("../../../deploy/NetworkManager/90-stack.conf")),
     ("sysctl.d/90-stack.conf", include_str!("../../../deploy/sysctl.d/90-stack.conf")),
     ("needrestart/stack.conf", include_str!("../../../deploy/needrestart/stack.conf")),
     ("modules-load.d/stack.conf", include_str!("../../../deploy/modules-load.d/stack.conf")),
