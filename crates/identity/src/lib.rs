@@ -13,6 +13,7 @@ pub mod peer;
 pub mod relay;
 pub mod renewal;
 mod server_names;
+pub mod tcp;
 pub mod token;
 mod trust;
 

@@ -127,6 +127,7 @@ impl Daemon {
         router = router.merge(guard::protect(own, routes::HOST_LEAVE, service.clone()));
         let tunnels = served.peers.router().layer(axum::middleware::map_request(sharing::attach_peer_identity));
         router = router.merge(guard::protect(tunnels, TUNNELS, service.clone()));
+        router = router.merge(guard::protect(crate::reach::routes(), routes::HOST_REACH, service.clone()));
         let networks = served.networks.clone();
         let engine = self.engine.clone();
         let Served { loaded, builds, usage, relative, saver, .. } = served;

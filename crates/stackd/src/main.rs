@@ -21,6 +21,7 @@ mod membership;
 mod memory;
 mod metrics;
 mod nat;
+mod reach;
 mod recovery;
 mod registration;
 mod registry;
@@ -32,6 +33,7 @@ mod shutdown;
 mod state_directory;
 mod switch;
 mod upgrade;
+mod tear_down;
 
 use std::process::ExitCode;
 

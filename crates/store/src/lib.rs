@@ -306,7 +306,7 @@ async fn watch_latencies(
         let others = metrics.membership_config.nodes().filter(|(id, _)| **id != own);
         let greetings = others.map(|(id, member)| {
             let (network, id, member) = (&network, *id, member.clone());
-            async move { (member.node, network.greet(id, &member).await) }
+            async move { (member.node, network.round_trip(id, &member, distance::tolerated(factor)).await) }
         });
         for (node, round_trip) in futures::future::join_all(greetings).await {
             if let Some(round_trip) = round_trip {
@@ -511,6 +511,12 @@ impl Store {
         }
         metrics.membership_config.voter_ids().all(|voter| voter == self.inner.raft_id)
             || metrics.last_quorum_acked.is_some_and(|acked| acked.elapsed() < lately)
+    }
+
+    /// For a new leader, once: the one that it has followed, and the time since its last message.
+    #[must_use]
+    pub fn take_predecessor(&self) -> Option<(NodeId, Duration)> {
+        self.inner.neighbours.take_leader().zip(self.inner.neighbours.since_led())
     }
 
     /// The leader and its current address, if known.

@@ -17,7 +17,7 @@ impl Operator<'_> {
         if self.project.spares_first_host {
             self.assign("spared", FIRST_HOST);
         }
-        self.must(&format!("up {} {}", self.case.hosts, self.case.controllers))?;
+        self.must(&format!("up {} {} --set slow_node_timeout=5s", self.case.hosts, self.case.controllers))?;
         if self.case.has(|action| matches!(action, Action::Break { fault: Fault::FullDisk, .. })) {
             let hosts = format!("for host in node{{1..{}}}; do", self.case.hosts);
             self.must(&format!("{hosts} small_disk $host || exit; done"))?;
