@@ -32,8 +32,8 @@ mod sharing;
 mod shutdown;
 mod state_directory;
 mod switch;
-mod upgrade;
 mod tear_down;
+mod upgrade;
 
 use std::process::ExitCode;
 

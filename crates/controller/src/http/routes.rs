@@ -14,8 +14,8 @@ use super::node_auth::{OwnBody, OwnQuery};
 use crate::service::{
     Context, alerts, audit, backup, builds, bundle, ca, changes, cluster, cluster_images, doctor, events, history,
     ingress, jobs, networks, nodes, one_off, proxy, rebalance, registry, releases, roles, secrets, session, sharing,
-    shipping, silent_nodes, stacks, standby, task_streams, tasks, upgrades, usage, usage_history, users, volume_backups, volume_data,
-    volumes,
+    shipping, silent_nodes, stacks, standby, task_streams, tasks, upgrades, usage, usage_history, users,
+    volume_backups, volume_data, volumes,
 };
 
 /// The body limit for build requests, which include the Dockerfile and secrets.
