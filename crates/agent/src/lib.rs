@@ -13,6 +13,7 @@ pub mod images;
 pub mod ingress;
 pub mod labels;
 pub mod network;
+pub mod other_hosts;
 pub mod recent_log;
 pub mod reconcile;
 pub mod runtime;

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use axum::extract::Request;
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _};
-use stack_agent::images::sharing::{Asker, OpenHost};
 use stack_agent::network::peers::Connections;
+use stack_agent::other_hosts::{Asker, OpenHost};
 use stack_identity::mesh::Mesh;
 use stack_identity::{Credentials, CredentialsError, Peer};
 

@@ -229,7 +229,7 @@ fn a_cluster_of_03857fe8_is_upgraded_over_ssh() {
     assert_eq!(column("node ls", "/description/protocol"), [14, 14]);
 
     // A client is lost before it confirms the last host, which would go back later.
-    let mut client = lab.in_lab(&format!("{present}/stack"));
+    let mut client = lab.in_namespace(&lab.name, &format!("{present}/stack"));
     client.args(["cluster", "upgrade", "--no-backup", "--ssh-user", "root", "--host-timeout", "5m", &present]);
     let mut client = client.stderr(Stdio::null()).spawn().unwrap();
     let is_upgraded = |node: &Value| node["description"]["protocol"] != 14;

@@ -18,7 +18,8 @@ use tokio_util::io::StreamReader;
 use crate::body::reader;
 use crate::error::Rejection;
 use crate::error::{code_of, volume_rejection};
-use crate::images::sharing::{Asker, Sharing};
+use crate::images::sharing::Sharing;
+use crate::other_hosts::Asker;
 
 pub(crate) fn tar(stream: stack_engine::copying::ArchiveStream) -> Response {
     let mut response = Response::new(Body::from_stream(stream));

@@ -16,6 +16,7 @@ use stack_api::{ClientError, ErrorCode};
 use stack_images::{Outcome, Peer, PeerStream, Peers, Source, Wanted};
 use stack_model::NodeId;
 
+use crate::other_hosts::{Asker, OpenHost};
 use crate::session::Session;
 
 /// How long a permission is cached.
@@ -28,17 +29,6 @@ const LEADER_BACKOFF: Duration = Duration::from_secs(30);
 /// Attempts to reach the leader or a peer. Hosts that all unpack an image respond slowly, and each one that gives up downloads from
 /// the registry.
 const MAX_ATTEMPTS: usize = 3;
-
-/// Requests a path from another host. With a body, the request is a POST. `NotConnected` means that no response arrived.
-pub type OpenHost = Arc<
-    dyn Fn((NodeId, SocketAddr), String, Option<PeerStream>) -> BoxFuture<'static, io::Result<PeerStream>>
-        + Send
-        + Sync,
->;
-
-/// The node that sent a request, identified by its certificate.
-#[derive(Debug, Clone, Copy)]
-pub struct Asker(pub NodeId);
 
 /// Exchanges images and volumes with other hosts. Cheap to clone.
 #[derive(Clone)]

@@ -45,11 +45,15 @@ impl Control {
         }
     }
 
-    /// Whether the kernel of a node answers the leader or a witness. It may be that of a stranger with the same private address.
+    /// Whether the kernel of a node answers the leader or a witness.
     pub(super) async fn probe(&self, node: &Node, witnesses: &[Node]) -> bool {
         let store = &self.inner.store;
         if node.id == store.node() {
             return true;
+        }
+        // Its address may be that of a stranger at the site of the prober.
+        if node.description.behind_nat {
+            return self.acknowledges(node.id).await;
         }
         let request = ReachRequest { address: node.address, timeout_milliseconds: Milliseconds::from(PROBE_TIMEOUT).0 };
         let ask = async |witness| {

@@ -17,7 +17,7 @@ use tokio::net::UdpSocket;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::images::sharing::OpenHost;
+use crate::other_hosts::OpenHost;
 
 pub(super) const PATH: &str = "/internal/tunnel/datagrams";
 const MAX_DATAGRAM: usize = u16::MAX as usize;

@@ -30,7 +30,7 @@ use self::choice::Transport;
 use self::datagrams::Forwarder;
 use self::private::PrivatePaths;
 use crate::error::Rejection;
-use crate::images::sharing::{Asker, OpenHost};
+use crate::other_hosts::{Asker, OpenHost};
 use crate::reconcile::networks::HostNetworks;
 
 const HANDSHAKE_PATH: &str = "/internal/tunnel/handshake";

@@ -27,7 +27,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::{CopyError, Source, blocking};
 use crate::body::reader;
 use crate::error::Rejection;
-use crate::images::sharing::Asker;
+use crate::other_hosts::Asker;
 use crate::volumes::inventory::identity;
 use crate::volumes::locks::NamedLocks;
 
