@@ -98,6 +98,8 @@ fn networks_follow_a_path_that_drops_large_packets_without_icmp() {
     let lowered = cluster.wait("a smaller MTU", || Some(mtu()).filter(|mtu| *mtu < 1370).ok_or(()));
     // The headers take 130 of the 1,400 bytes, and WireGuard pads to 16.
     assert!((1254..=1270).contains(&lowered), "{lowered}");
+    // Its links start without IPv6, which needs 1,280 bytes.
+    deploy(&cluster, "later", "");
     for host in ["node1", "node2"] {
         cluster.dev(&["restart", host, "--daemon"]);
     }

@@ -126,7 +126,7 @@ impl<'a> Links<'a> {
             Step::MakeTunnel { link, vni, local, port, mtu } => {
                 let kind = LinkKind::Vxlan { id: *vni, local: *local, port: *port };
                 self.make(&NewLink::new(link, kind).mtu(*mtu), link)?;
-                self.connection.change_link(self.index(link)?, &[LinkChange::NoOwnAddress])
+                generate_no_address(self.connection, self.index(link)?)
             }
             // The caller creates it, since it knows the container's namespace.
             Step::MakePort { link } => self.learn_index(link),
@@ -160,6 +160,14 @@ impl<'a> Links<'a> {
             Err(error) if !error.is_present() => Err(error),
             _ => self.learn_index(name),
         }
+    }
+}
+
+/// A link has no IPv6 to configure if its MTU is below 1,280 bytes, or the kernel has none.
+pub(super) fn generate_no_address(connection: &Rtnetlink, index: u32) -> Result<(), Error> {
+    match connection.change_link(index, &[LinkChange::NoOwnAddress]) {
+        Err(error) if error.errno() == Errno::EAFNOSUPPORT => Ok(()),
+        changed => changed,
     }
 }
 

@@ -6,6 +6,7 @@ use std::os::fd::AsFd;
 
 use stack_netlink::{Error, LinkChange, LinkKind, NewLink, Route, Rtnetlink};
 
+use super::links::generate_no_address;
 use super::settings;
 use crate::kernel::{KernelError, open_in, refused};
 use crate::overlay::request::{OverlayEndpoint, OverlayNetwork};
@@ -47,7 +48,7 @@ pub fn make_port(
 /// Keeps the host's end from getting an address or doing IPv6 neighbour discovery.
 fn silence(connection: &Rtnetlink, link: &str) -> Result<(), Error> {
     match connection.link(link)? {
-        Some(found) => connection.change_link(found.index, &[LinkChange::NoOwnAddress]),
+        Some(found) => generate_no_address(connection, found.index),
         None => Ok(()),
     }
 }
