@@ -137,7 +137,7 @@ impl Liveness {
         let (mut verdicts, mut members) = (Verdicts::default(), BTreeSet::new());
         for node in nodes {
             members.insert(node.id);
-            let should = self.judge(node, &mut verdicts);
+            let should = self.readiness(node, &mut verdicts);
             if should != node.readiness {
                 verdicts.changes.insert(node.id, should);
             }
@@ -146,7 +146,7 @@ impl Liveness {
         verdicts
     }
 
-    fn judge(&mut self, node: Member, verdicts: &mut Verdicts) -> Readiness {
+    fn readiness(&mut self, node: Member, verdicts: &mut Verdicts) -> Readiness {
         let (now, half) = (self.tick, self.timeout / 2);
         let signs = self.signs.entry(node.id).or_default();
         let age = |event: Option<u64>| event.map_or(u64::MAX, |tick| now - tick);
@@ -160,13 +160,13 @@ impl Liveness {
             (None, Some((predecessor, before))) if predecessor == node.id => (now + before, self.timeout - before),
             (None, _) => (now, self.grace),
         };
-        let has_patience = !node.shuts_down && silence.min(now - self.grace_start) <= self.slow_timeout;
+        let may_be_slow = !node.shuts_down && silence.min(now - self.grace_start) <= self.slow_timeout;
         let answers = age(signs.answer) <= self.timeout;
-        if !is_heard && now > self.grace_start + grace && !(has_patience && answers) {
+        if !is_heard && now > self.grace_start + grace && !(may_be_slow && answers) {
             return Readiness::Down;
         }
         if silence > half {
-            if has_patience && age(signs.answer) > half && age(signs.probe) >= half / PROBES {
+            if may_be_slow && age(signs.answer) > half && age(signs.probe) >= half / PROBES {
                 signs.probe = Some(now);
                 verdicts.probes.push(node.id);
             }

@@ -175,7 +175,7 @@ impl Upgrading {
             Some(HostPhase::Failed { reason }) if has_returned || is_late => {
                 fail(format!("{name} runs its previous programs: {reason}"))
             }
-            // Another request could begin a trial that nobody follows.
+            // Another request could start a trial after the leader has stopped monitoring this host.
             Some(HostPhase::Failed { .. }) => Action::Wait,
             _ if is_late => fail(format!("{name} has not returned within {}", now.cluster.since(since))),
             Some(HostPhase::OnTrial) => ask(has_returned && node.description.version == upgrade.plan.version),

@@ -135,7 +135,7 @@ fn addresses(
     Ok((bound, advertised))
 }
 
-/// Whether nobody has chosen an address for this host.
+/// Whether neither the request nor the configuration sets an advertised or listen address.
 fn has_default_address(daemon: &Daemon, listen: Option<SocketAddr>, advertise: Option<SocketAddr>) -> bool {
     let configuration = &daemon.configuration;
     advertise.or(configuration.advertise).is_none() && listen.unwrap_or(configuration.listen).ip().is_unspecified()

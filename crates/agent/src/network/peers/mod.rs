@@ -40,7 +40,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// It bounds the cost for a host in a cluster of any size.
 const CHECKS_PER_ROUND: usize = 16;
 /// The state of the tunnels is up to two seconds old.
-const HANDSHAKE_PATIENCE: Duration = Duration::from_millis(2500);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_millis(2500);
 const HANDSHAKE_REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Connections to the daemons of other hosts.
@@ -183,7 +183,7 @@ impl Peers {
             let (before, mut due) = (std::mem::take(&mut waiting), Vec::new());
             for (host, key) in self.missing_handshakes() {
                 let since = before.get(&(host.0, key)).copied().unwrap_or_else(Instant::now);
-                if since.elapsed() >= HANDSHAKE_PATIENCE && due.len() < CHECKS_PER_ROUND {
+                if since.elapsed() >= HANDSHAKE_TIMEOUT && due.len() < CHECKS_PER_ROUND {
                     due.push((host, key));
                 } else {
                     waiting.insert((host.0, key), since);
