@@ -741,6 +741,9 @@ impl Daemon {
     async fn shut_down(&self, with_host: bool) {
         self.stop.cancel();
         self.member_tasks.token().cancel();
+        // Requests still arrive, and must not hear that this host is in no cluster.
+        let identity = self.identity().await;
+        *self.known.lock().await = identity;
         let member = self.member.lock().await.take();
         self.tasks.close();
         let stopped =

@@ -82,6 +82,10 @@ async fn why_no_controller(daemon: &Daemon) -> Failure {
         }
         Registration::Settled => {}
     }
+    if daemon.stop.is_cancelled() {
+        return Failure::new(ErrorCode::NotController, "stackd is stopping on this host")
+            .with_hint("try again when it has restarted");
+    }
     if let Some(reason) = daemon.controller_failure().await {
         let hint = if daemon.has_lost_entries.load(Ordering::Relaxed) {
             "put back a complete copy of that directory and restart stackd. If there is none, and no other controller, \

@@ -41,6 +41,7 @@ use self::neighbours::Neighbours;
 use crate::raft::Raft;
 use crate::raft::log::{LogStore, OpenLogError};
 use crate::raft::machine::{MachineStore, OpenMachineError};
+pub use crate::raft::network::LEFT_BEHIND;
 use crate::raft::network::{Greeter as _, Network};
 use crate::raft::types::{Member, Payload, RaftId, Types};
 pub use crate::tuning::Tuning;

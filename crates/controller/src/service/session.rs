@@ -35,7 +35,7 @@ pub(super) fn is_left_behind(state: &State, node: NodeId) -> bool {
 }
 
 pub(super) fn left_behind() -> Failure {
-    Failure::new(ErrorCode::Conflict, "the cluster was recovered without this host's controller")
+    Failure::new(ErrorCode::Conflict, stack_store::LEFT_BEHIND)
         .with_hint("run `stack cluster join` on this host to rejoin; its containers, volumes and images are kept")
 }
 

@@ -4,9 +4,11 @@
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
 use crate::support::{Host, TIMEOUT, label, leader, post, stack, three, tuning, until};
-use stack_api::routes;
+use futures::FutureExt as _;
 use stack_api::views::DeployResponse;
+use stack_api::{ErrorCode, routes};
 use stack_controller::recovery::{RecoverError, recover_alone};
+use stack_controller::service::Failure;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_survivor_recovers_and_the_others_learn_of_it() {
@@ -56,6 +58,23 @@ async fn a_survivor_recovers_and_the_others_learn_of_it() {
     survivor.start().await;
     until("it leads again", async || survivor.leads().then_some(())).await;
     assert!(survivor.controller().store().state().nodes[&node].labels.contains_key("later"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_conflict_of_a_host_without_a_cluster_is_no_sign_of_a_recovery() {
+    let mut hosts = three(tuning()).await;
+    let mut stopping = hosts.remove((leader(&hosts).await + 1) % 3);
+    stopping.kill().await;
+    let (greeted, mut greetings) = tokio::sync::watch::channel(0);
+    let reject = async move |uri: axum::http::Uri| {
+        greeted.send_modify(|count| *count += usize::from(uri.path() == "/raft/greet"));
+        Failure::new(ErrorCode::Conflict, "this host is not in a cluster")
+    };
+    let _serving = stopping.serve(axum::Router::new().fallback(reject)).await;
+    tokio::time::timeout(TIMEOUT, greetings.wait_for(|count| *count > 2 * hosts.len())).await.unwrap().unwrap();
+    for host in &hosts {
+        assert_eq!(host.controller().store().left_behind().now_or_never(), None);
+    }
 }
 
 #[tokio::test]

@@ -44,6 +44,10 @@ pub const VOTE_HEADER: &str = "x-stack-vote";
 /// The header with the Raft id of the receiver. Earlier releases do not send it.
 pub const TARGET_HEADER: &str = "x-stack-raft-target";
 
+/// The rejection of a controller that a recovery has excluded, in all releases. Its code does not identify it: a host that is in
+/// no cluster responds with a conflict, too.
+pub const LEFT_BEHIND: &str = "the cluster was recovered without this host's controller";
+
 /// The timeout for a member to make entries durable.
 const ENTRIES_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -129,7 +133,7 @@ impl Network {
         let begun = Instant::now();
         let response = connection.exchange(address, GREET, http::HeaderMap::new(), "".into(), GREET_TIMEOUT).await;
         if let Err(MeshError::Refused { source, .. }) = &response
-            && source.code == ErrorCode::Conflict
+            && source.message == LEFT_BEHIND
         {
             self.greeter.left_behind(&source.message);
             return None;

@@ -230,6 +230,15 @@ impl Host {
         self.running = Some(Running { controller: Some(controller), stop, doors });
     }
 
+    /// Serves other routes at the address of this stopped host, until the handle is dropped.
+    pub async fn serve(&self, router: axum::Router) -> tokio_util::sync::DropGuard {
+        let (credentials, stop) = (self.config().credentials, CancellationToken::new());
+        let network = until("the port is free", async || TcpListener::bind(self.listen).await.ok()).await;
+        let guard = stop.clone().drop_guard();
+        stack_spawn::spawn(async move { listener::serve_tls(network, &credentials, router, stop).await.unwrap() });
+        guard
+    }
+
     pub fn controller(&self) -> &Controller {
         self.running.as_ref().unwrap().controller.as_ref().unwrap()
     }
