@@ -511,6 +511,7 @@ impl Daemon {
         }
         self.serve_member(&served, controller.as_ref());
         let (router, clone_address) = (self.drain.wrap(served.network.router()), served.clone_address.clone());
+        let relayed = router.clone();
         let keeping = (controller.clone(), controller_failure.clone());
         *self.member.lock().await = Some(Member {
             loaded: loaded.clone(),
@@ -531,7 +532,7 @@ impl Daemon {
                 let _ = fatal.send(chain(&error)).await;
             }
         });
-        let start = (incarnation, clone_address, loaded, ingress, usage);
+        let start = (incarnation, clone_address, loaded, ingress, usage, relayed);
         self.start_agent(&identity, &credentials, agent_metrics, ledger, networks, peers, relative, start).await?;
         let directory = self.configuration.state_directory.clone();
         self.member_tasks.spawn(renewal::keep_renewed(Arc::clone(&credentials), directory, self.member_tasks.token()));
@@ -550,7 +551,14 @@ impl Daemon {
         networks: Networks,
         peers: Peers,
         relative: stack_agent::RelativeVolumes,
-        (incarnation, clone_address, loaded, ingress, usage): (Life, CloneAddress, Loaded, Ingress, Usage),
+        (incarnation, clone_address, loaded, ingress, usage, router): (
+            Life,
+            CloneAddress,
+            Loaded,
+            Ingress,
+            Usage,
+            Router,
+        ),
     ) -> Result<(), Failure> {
         let node = identity.node;
         let files = Files::new(&self.configuration.run_directory);
@@ -578,7 +586,7 @@ impl Daemon {
         if identity.raft_id.is_none() {
             description.send_modify(|description| description.behind_nat = identity.behind_nat);
             let directory = self.configuration.state_directory.clone();
-            let nat = nat::follow(Arc::clone(credentials), directory, (address, listen), description.clone());
+            let nat = nat::follow(Arc::clone(credentials), directory, address, router, description.clone());
             self.member_tasks.spawn(self.member_tasks.token().run_until_cancelled_owned(nat));
         }
         let able = peers.tunnels().implementation().await;
@@ -673,7 +681,7 @@ impl Daemon {
         let session = Arc::new(session);
         let (broken_paths, paths) = watch::channel(None);
         let probes = stack_agent::network::paths::monitor(node, networks.clone(), path_mtu, broken_paths);
-        let upkeep = peers.maintain(description.subscribe(), paths.clone());
+        let upkeep = peers.clone().maintain(description.subscribe(), paths.clone());
         self.member_tasks.spawn(self.member_tasks.token().run_until_cancelled_owned(upkeep));
         self.member_tasks.spawn(self.member_tasks.token().run_until_cancelled_owned(probes));
         self.member_tasks.spawn(ingress.clone().run(node, Arc::clone(&session), networks, self.member_tasks.token()));
@@ -683,7 +691,8 @@ impl Daemon {
             self.configuration.state_directory.clone(),
         );
         self.member_tasks.spawn(self.member_tasks.token().run_until_cancelled_owned(access));
-        let (conflicts, problems) = (self.engine.overlay().port_conflicts(), stack_agent::doctor::problems::collect);
+        let conflicts = self.engine.overlay().port_conflicts();
+        let problems = move |engine, clone| stack_agent::doctor::problems::collect(engine, clone, peers.clone());
         let resources = usage.report(Arc::clone(&session), ingress, paths, conflicts, problems);
         self.member_tasks.spawn(self.member_tasks.token().run_until_cancelled_owned(resources));
         loaded.sharing().begin(&session);

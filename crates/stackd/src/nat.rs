@@ -1,15 +1,20 @@
 //! Detects NAT in front of a worker, and keeps it reachable through the controllers' relays.
 
+use std::convert::Infallible;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::Router;
+use stack_controller::http::listener;
 use stack_identity::{Credentials, Hairpin, relay};
 use stack_model::NodeDescription;
+use tokio::net::TcpListener;
 use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
 
-use crate::daemon::chain;
+use crate::daemon::{Failure, chain};
 use crate::description::is_own;
 
 /// A change of the host's own routes or addresses starts a detection at once.
@@ -35,11 +40,25 @@ fn is_behind_nat(before: bool, responses: &[Option<bool>]) -> bool {
     responses.contains(&Some(true)) || (before && responses.contains(&None))
 }
 
+/// It has a listener of its own, because that of the daemon may be bound to an address that the host has lost.
+async fn serve_relayed(credentials: &Credentials, router: Router) -> Result<Infallible, Failure> {
+    let (socket, stop) = (TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?, CancellationToken::new());
+    let (address, _end) = (socket.local_addr()?, stop.clone().drop_guard());
+    tokio::select! {
+        error = relay::listen(credentials, address) => Err(error.into()),
+        ended = listener::serve_tls(socket, credentials, router, stop) => {
+            ended?;
+            Err("its listener has ended".into())
+        }
+    }
+}
+
 /// Keeps [`NodeDescription::behind_nat`] current. Never returns.
 pub async fn follow(
     credentials: Arc<Credentials>,
     directory: PathBuf,
-    (advertised, listen): (SocketAddr, SocketAddr),
+    advertised: SocketAddr,
+    router: Router,
     description: watch::Sender<NodeDescription>,
 ) {
     let detect = async {
@@ -63,10 +82,10 @@ pub async fn follow(
         let mut changes = description.subscribe();
         while changes.wait_for(|description| description.behind_nat).await.is_ok() {
             let error = tokio::select! {
-                error = relay::listen(&credentials, local(listen)) => error,
+                Err(error) = serve_relayed(&credentials, router.clone()) => error,
                 _ = async { changes.wait_for(|description| !description.behind_nat).await.is_ok() } => continue,
             };
-            tracing::error!(error = %chain(&error), "controllers cannot connect to this host");
+            tracing::error!(error = %chain(error.as_ref()), "controllers cannot connect to this host");
             tokio::time::sleep(RETRY_INTERVAL).await;
         }
     };

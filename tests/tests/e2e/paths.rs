@@ -75,7 +75,7 @@ fn blocked_tunnels_and_a_small_path_mtu_are_named() {
         );
         nft(&cluster, "node2", &rules);
     };
-    block("udp dport 4794-4795 drop");
+    block("iifname \"stackw*\" drop");
     wait_for_problem(&cluster, "node2 and node1", "on encrypted networks probes get no response");
     block("udp dport 4792 udp length > 1400 drop");
     wait_for_problem(&cluster, "node2 and node1", "on unencrypted networks only small packets pass");
@@ -83,6 +83,57 @@ fn blocked_tunnels_and_a_small_path_mtu_are_named() {
     assert!(doctor.contains("responds only to small packets"), "{doctor}");
     nft(&cluster, "node2", "delete table inet wall");
     wait_for_no_problems(&cluster);
+    cluster.down();
+}
+
+#[test]
+fn traffic_is_relayed_while_a_firewall_drops_udp_in_one_direction() {
+    let cluster = cluster(3, 1, &["--set", "encryption.rotate_after=\"20s\""]);
+    let blocked = format!("ip saddr {} udp dport 4794-4795 drop", cluster.host("node2").address);
+    nft(&cluster, "node3", &format!("table inet wall {{ chain in {{ {INPUT}; {blocked}; }}; }}"));
+    let service = |host| {
+        let server = "command: [sh, -c, 'yes | head -c 200000 >/www/index.html; exec httpd -f -h /www']";
+        let placement = format!("deploy: {{placement: {{constraints: [node.hostname == {host}]}}}}");
+        format!("{host}: {{image: 'busybox:test', stop_grace_period: 0s, {server}, {placement}}}")
+    };
+    let project = format!("name: shop\nservices: {{{}}}", ["node2", "node3"].map(service).join(", "));
+    cluster.stack_ok(&["deploy", &cluster.file("app.yml", &project), "--stable", "0s"]);
+    let wait_for_traffic = || {
+        for (from, to) in [("shop/node2", "node3"), ("shop/node3", "node2")] {
+            cluster.wait("the page", || {
+                let page = cluster.stack(&["exec", from, "--", "timeout", "3", "wget", "-qO-", to]);
+                (page.stdout.len() == 200_000).then_some(()).ok_or(page.status)
+            });
+        }
+    };
+    let announcement = || {
+        serde_json::from_str::<serde_json::Value>(&cluster.stack_ok(&["node", "inspect", "node2"])).unwrap()["description"]["encryption"]["announcement"].as_u64().unwrap()
+    };
+    wait_for_traffic();
+    cluster.wait("the warning", || {
+        let status = cluster.stack_ok(&["status"]).split_whitespace().collect::<Vec<_>>().join(" ");
+        (status.contains("is relayed in TCP") && !status.contains("critical")).then_some(()).ok_or(status)
+    });
+    let before = announcement();
+    cluster.wait("other keys", || (announcement() >= before + 3).then_some(()).ok_or(()));
+    wait_for_traffic();
+    cluster.dev(&["restart", "node2", "--daemon"]);
+    wait_for_traffic();
+
+    nft(&cluster, "node3", "delete table inet wall");
+    cluster.wait("no relay", || {
+        let doctor = text(&cluster.stack(&["doctor"]));
+        (!doctor.contains("relay")).then_some(()).ok_or(doctor)
+    });
+    wait_for_no_problems(&cluster);
+    // Only a relay needs the daemons.
+    let pid = |service| cluster.tasks(service)[0]["pid"].to_string();
+    let client = pid("shop/node2");
+    let address = cluster.stack_ok(&["exec", "shop/node3", "--", "hostname", "-i"]);
+    cluster.dev(&["kill", "node3", "--daemon"]);
+    let mut wget = std::process::Command::new("nsenter");
+    wget.args(["-t", &client, "-n", "-m", "/bin/busybox", "timeout", "20", "wget", "-qO-", address.trim()]);
+    assert_eq!(wget.output().unwrap().stdout.len(), 200_000);
     cluster.down();
 }
 

@@ -7,19 +7,20 @@ use stack_engine::Engine;
 use stack_model::alert::HostProblem;
 
 use super::{check_clone, check_engine, kernel};
+use crate::network::peers::Peers;
 
 /// The daemon collects them as they occur.
 const ENGINE_REMEDY: &str = "`journalctl -u stackd` there has the details; a restart of stackd forgets a past event";
 
 /// Disks, firewall chains and backups have rules of their own. The clock and the limit of open files are only advice.
-pub async fn collect(engine: Engine, clone: Option<SocketAddr>) -> Vec<HostProblem> {
+pub async fn collect(engine: Engine, clone: Option<SocketAddr>, peers: Peers) -> Vec<HostProblem> {
     let look = move || {
         // A kernel gets no other modules while it runs, and its lists of them are long.
         static KERNEL: std::sync::OnceLock<Finding> = std::sync::OnceLock::new();
         let overlays = engine.overlay().problems().into_iter();
         let overlays = overlays.map(|text| Finding::of("overlay networks", Verdict::Failure, text, ENGINE_REMEDY));
         let all = clone.map(check_clone).into_iter().chain([KERNEL.get_or_init(kernel).clone()]);
-        all.chain(check_engine(&engine)).chain(overlays).filter_map(problem).collect()
+        all.chain(check_engine(&engine)).chain(overlays).chain(peers.warnings()).filter_map(problem).collect()
     };
     stack_spawn::spawn_blocking(look).await.unwrap_or_default()
 }

@@ -201,7 +201,7 @@ impl Usage {
         ingress: Ingress,
         mut paths: watch::Receiver<Option<BTreeSet<BrokenPath>>>,
         mut conflicts: watch::Receiver<BTreeSet<overlay::PortConflict>>,
-        find_problems: fn(Engine, Option<std::net::SocketAddr>) -> F,
+        find_problems: impl Fn(Engine, Option<std::net::SocketAddr>) -> F,
     ) {
         let firewalls = Firewalls::open().ok();
         ingress.until_known().await;

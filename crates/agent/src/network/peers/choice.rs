@@ -17,8 +17,17 @@ pub(super) enum Transport {
     Direct(IpAddr),
     /// To wherever its own come from.
     Inbound,
-    /// Through a controller.
-    Relayed,
+    /// Through the connection between the daemons.
+    Relayed(Reason),
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Reason {
+    BothBehindNat,
+    /// This host has found that UDP does not pass.
+    Blocked,
+    /// The peer has.
+    Requested,
 }
 
 /// The hosts of the encrypted networks, this one included.
@@ -37,13 +46,19 @@ pub(super) fn hosts(networks: &HostNetworks) -> BTreeMap<NodeId, NetworkHost> {
     hosts
 }
 
-/// `private` is an address at which the peer has proved its identity.
-pub(super) const fn choose(is_behind_nat: bool, peer: &NetworkHost, private: Option<IpAddr>) -> Transport {
-    match (private, peer.behind_nat, is_behind_nat) {
-        (Some(address), _, _) => Transport::Private(address),
-        (None, false, _) => Transport::Direct(peer.underlay),
-        (None, true, false) => Transport::Inbound,
-        (None, true, true) => Transport::Relayed,
+/// `private` is an address at which the peer has proved its identity. `relay` is what the tests of the two hosts demand.
+pub(super) const fn choose(
+    is_behind_nat: bool,
+    peer: &NetworkHost,
+    private: Option<IpAddr>,
+    relay: Option<Reason>,
+) -> Transport {
+    match (private, relay, peer.behind_nat, is_behind_nat) {
+        (_, Some(reason @ Reason::Requested), ..) | (None, Some(reason), ..) => Transport::Relayed(reason),
+        (Some(address), ..) => Transport::Private(address),
+        (None, None, false, _) => Transport::Direct(peer.underlay),
+        (None, None, true, false) => Transport::Inbound,
+        (None, None, true, true) => Transport::Relayed(Reason::BothBehindNat),
     }
 }
 
@@ -71,12 +86,16 @@ mod tests {
     }
 
     #[test]
-    fn only_two_hosts_behind_different_nats_use_a_relay() {
+    fn a_relay_is_the_last_choice_unless_the_peer_needs_it() {
         let (public, home) = (host("203.0.113.1", false, &[]), host("192.168.1.2", true, &[]));
-        assert_eq!(choose(true, &public, None), Transport::Direct(public.underlay));
-        assert_eq!(choose(false, &home, None), Transport::Inbound);
-        assert_eq!(choose(true, &home, None), Transport::Relayed);
-        assert_eq!(choose(true, &home, Some(home.underlay)), Transport::Private(home.underlay));
+        assert_eq!(choose(true, &public, None, None), Transport::Direct(public.underlay));
+        assert_eq!(choose(false, &home, None, None), Transport::Inbound);
+        assert_eq!(choose(true, &home, None, None), Transport::Relayed(Reason::BothBehindNat));
+        assert_eq!(choose(true, &home, Some(home.underlay), None), Transport::Private(home.underlay));
+        let (private, [blocked, requested]) = (Some(home.underlay), [Reason::Blocked, Reason::Requested]);
+        assert_eq!(choose(false, &public, None, Some(blocked)), Transport::Relayed(blocked));
+        assert_eq!(choose(false, &public, private, Some(blocked)), Transport::Private(home.underlay));
+        assert_eq!(choose(false, &public, private, Some(requested)), Transport::Relayed(requested));
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Carries the datagrams of WireGuard between two hosts behind NAT, over their relayed connection.
+//! Carries the datagrams of WireGuard over the connection between two daemons, if UDP has no path between them.
 //!
 //! A socket on loopback stands for one key of the peer. Each direction is the body of one request. A frame has the source port and
 //! the length in two bytes each, and the datagram.
@@ -29,6 +29,8 @@ const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from
 pub(super) struct Forwarder {
     pub(super) socket: Arc<UdpSocket>,
     pub(super) endpoint: SocketAddr,
+    /// The peer relays, too, for as long as it has such a request.
+    pub(super) requests_relay: bool,
     _sending: AbortOnDropHandle<()>,
 }
 
@@ -39,12 +41,14 @@ impl Forwarder {
         host: (NodeId, SocketAddr),
         port: u16,
         own_ports: [u16; 2],
+        requests_relay: bool,
     ) -> io::Result<Self> {
         let socket = std::net::UdpSocket::bind((Ipv4Addr::LOCALHOST, 0))?;
         socket.set_nonblocking(true)?;
         let (endpoint, socket) = (socket.local_addr()?, Arc::new(UdpSocket::from_std(socket)?));
-        let sending = send(open, host, format!("{PATH}?port={port}"), Arc::clone(&socket), own_ports);
-        Ok(Self { socket, endpoint, _sending: AbortOnDropHandle::new(stack_spawn::spawn(sending)) })
+        let sending =
+            send(open, host, format!("{PATH}?port={port}&relay={requests_relay}"), Arc::clone(&socket), own_ports);
+        Ok(Self { socket, endpoint, requests_relay, _sending: AbortOnDropHandle::new(stack_spawn::spawn(sending)) })
     }
 }
 

@@ -2,33 +2,34 @@
 
 mod choice;
 mod datagrams;
+mod ping;
 mod private;
+mod public;
+mod upkeep;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use axum::body::{Body, Bytes};
 use axum::extract::{Query, State};
 use axum::{Extension, Router};
-use futures::future::{BoxFuture, join_all};
-use futures::{StreamExt as _, TryStreamExt as _};
+use futures::future::BoxFuture;
+use futures::{FutureExt as _, TryStreamExt as _};
 use parking_lot::Mutex;
 use serde::Deserialize;
 use stack_api::ErrorCode;
 use stack_api::examination::{Finding, Verdict};
-use stack_model::alert::BrokenPath;
-use stack_model::{NetworkHost, NodeDescription, NodeId};
+use stack_model::{NetworkHost, NodeId};
 use stack_network::encryption::{Peer, PublicKey, Slot, Tunnels};
 use stack_routing::post;
-use tokio::sync::watch;
 use tokio_util::io::StreamReader;
 
-use self::choice::Transport;
+use self::choice::{Reason, Transport};
 use self::datagrams::Forwarder;
 use self::private::PrivatePaths;
+use self::public::PublicPaths;
 use crate::error::Rejection;
 use crate::other_hosts::{Asker, OpenHost};
 use crate::reconcile::networks::HostNetworks;
@@ -36,12 +37,6 @@ use crate::reconcile::networks::HostNetworks;
 const HANDSHAKE_PATH: &str = "/internal/tunnel/handshake";
 /// Seconds. It is how soon peers learn a new public address of an idle host.
 const KEEPALIVE: u16 = 3;
-const INTERVAL: Duration = Duration::from_secs(1);
-/// It bounds the cost for a host in a cluster of any size.
-const CHECKS_PER_ROUND: usize = 16;
-/// The state of the tunnels is up to two seconds old.
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_millis(2500);
-const HANDSHAKE_REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Connections to the daemons of other hosts.
 #[derive(Clone)]
@@ -73,6 +68,9 @@ struct Known {
     hosts: BTreeMap<NodeId, (NetworkHost, Transport)>,
     own_keys: Vec<(Slot, PublicKey)>,
     private: PrivatePaths,
+    public: PublicPaths,
+    /// Each request for a relay holds a reference while it lasts.
+    relay_requests: BTreeMap<NodeId, Arc<()>>,
     /// By the port of the peer's key.
     forwarders: BTreeMap<(NodeId, u16), Forwarder>,
 }
@@ -109,9 +107,19 @@ impl Peers {
         let known = &mut *self.0.known.lock();
         known.own_keys = networks.keys.iter().map(|key| (key.slot, key.private_key.public())).collect();
         known.hosts.clear();
+        known.relay_requests.retain(|_, requests| Arc::strong_count(requests) > 1);
         let (mut peers, mut forwarders) = (BTreeSet::new(), std::mem::take(&mut known.forwarders));
         for (node, host) in hosts {
-            let transport = choice::choose(is_behind_nat, &host, known.private.address(node, &host.private_addresses));
+            // Two hosts that only followed each other would never return to UDP.
+            let private = known.private.address(node, &host.private_addresses);
+            let is_blocked = private.is_none() && known.public.is_blocked(node);
+            let requested = known.relay_requests.contains_key(&node).then_some(Reason::Requested);
+            let transport = choice::choose(
+                is_behind_nat,
+                &host,
+                private,
+                if is_blocked { Some(Reason::Blocked) } else { requested },
+            );
             for (public_key, port) in keys(&host) {
                 let at = |address| Peer::at(public_key, SocketAddr::new(address, port));
                 let inbound = Peer { public_key, endpoint: None, pinned: false, keepalive: None };
@@ -120,12 +128,15 @@ impl Peers {
                     Transport::Private(address) => Peer { pinned: true, ..at(address) },
                     Transport::Direct(address) => Peer { keepalive: is_behind_nat.then_some(KEEPALIVE), ..at(address) },
                     Transport::Inbound => inbound,
-                    Transport::Relayed => {
+                    Transport::Relayed(reason) => {
+                        let is_blocked = reason == Reason::Blocked;
                         let forwarder =
-                            forwarders.remove(&(node, port)).or_else(|| self.forward(daemon(node, &host), port));
+                            forwarders.remove(&(node, port)).filter(|known| known.requests_relay == is_blocked);
+                        let forwarder = forwarder.or_else(|| self.forward(daemon(node, &host), port, is_blocked));
                         known.forwarders.extend(forwarder.map(|forwarder| ((node, port), forwarder)));
                         let endpoint = known.forwarders.get(&(node, port)).map(|forwarder| forwarder.endpoint);
-                        Peer { endpoint, ..inbound }
+                        // UDP may still pass in one direction, and would lead the tunnel back to it.
+                        Peer { endpoint, pinned: reason != Reason::BothBehindNat, ..inbound }
                     }
                 });
             }
@@ -134,140 +145,94 @@ impl Peers {
         peers
     }
 
-    fn forward(&self, host: (NodeId, SocketAddr), port: u16) -> Option<Forwarder> {
-        let started = Forwarder::start(Arc::clone(&self.0.connections.as_ref()?.open), host, port, self.own_ports());
+    fn forward(&self, host: (NodeId, SocketAddr), port: u16, requests_relay: bool) -> Option<Forwarder> {
+        let started = Forwarder::start(
+            Arc::clone(&self.0.connections.as_ref()?.open),
+            host,
+            port,
+            self.own_ports(),
+            requests_relay,
+        );
         started.inspect_err(|error| tracing::warn!(%error, "cannot relay a tunnel; retrying")).ok()
-    }
-
-    /// Finds private paths, and asks peers behind NAT for handshakes. Never returns.
-    pub async fn maintain(
-        self,
-        own: watch::Receiver<NodeDescription>,
-        broken: watch::Receiver<Option<BTreeSet<BrokenPath>>>,
-    ) {
-        let Some(connections) = &self.0.connections else { return std::future::pending().await };
-        tokio::join!(self.find_private_paths(connections, own, broken), self.ask_for_handshakes(connections));
-    }
-
-    async fn find_private_paths(
-        &self,
-        connections: &Connections,
-        own: watch::Receiver<NodeDescription>,
-        broken: watch::Receiver<Option<BTreeSet<BrokenPath>>>,
-    ) {
-        loop {
-            tokio::time::sleep(INTERVAL).await;
-            let due = {
-                let (known, own, broken) = (&mut *self.0.known.lock(), own.borrow(), broken.borrow());
-                let of_host = |(&node, (host, _)): (&NodeId, &(NetworkHost, _))| {
-                    choice::candidates(host, &own.routes).map(|address| (node, address)).collect::<Vec<_>>()
-                };
-                let is_broken = |node| {
-                    broken.iter().flatten().any(|path| path.to == node && path.encrypted && !path.only_large_packets)
-                };
-                known.private.due(known.hosts.iter().flat_map(of_host).collect(), is_broken, Instant::now())
-            };
-            let check = async |candidate| (candidate, (connections.is_at)(candidate).await);
-            for (candidate, responds) in join_all(due.into_iter().take(CHECKS_PER_ROUND).map(check)).await {
-                self.0.known.lock().private.record(candidate, responds, Instant::now());
-            }
-        }
-    }
-
-    /// This host cannot start a handshake with a peer behind NAT. After a reboot of this host, the peer would need up to two minutes
-    /// to notice that its keepalives go nowhere.
-    async fn ask_for_handshakes(&self, connections: &Connections) {
-        let mut waiting: BTreeMap<(NodeId, PublicKey), Instant> = BTreeMap::new();
-        loop {
-            tokio::time::sleep(INTERVAL).await;
-            let (before, mut due) = (std::mem::take(&mut waiting), Vec::new());
-            for (host, key) in self.missing_handshakes() {
-                let since = before.get(&(host.0, key)).copied().unwrap_or_else(Instant::now);
-                if since.elapsed() >= HANDSHAKE_TIMEOUT && due.len() < CHECKS_PER_ROUND {
-                    due.push((host, key));
-                } else {
-                    waiting.insert((host.0, key), since);
-                }
-            }
-            let ask = async |(host, key): (_, PublicKey)| {
-                let body = futures::stream::iter([Ok(Bytes::from(key.to_string()))]).boxed();
-                let asked = (connections.open)(host, HANDSHAKE_PATH.to_owned(), Some(body));
-                // The next round repeats it.
-                let _ = tokio::time::timeout(HANDSHAKE_REQUEST_TIMEOUT, asked).await;
-            };
-            join_all(due.into_iter().map(ask)).await;
-        }
-    }
-
-    /// The own keys to which a peer behind NAT has not connected.
-    fn missing_handshakes(&self) -> Vec<((NodeId, SocketAddr), PublicKey)> {
-        let (known, mut missing) = (self.0.known.lock(), Vec::new());
-        let inbound = || known.hosts.iter().filter(|(_, (_, transport))| *transport == Transport::Inbound);
-        let states = inbound().next().map(|_| self.0.tunnels.peers()).unwrap_or_default();
-        for (slot, own) in &known.own_keys {
-            let silent = states.get(slot).into_iter().flatten().filter(|peer| peer.handshake_seconds.is_none());
-            let silent: BTreeSet<PublicKey> = silent.map(|peer| peer.public_key).collect();
-            let is_silent = |host: &NetworkHost| keys(host).next().is_some_and(|(key, _)| silent.contains(&key));
-            missing.extend(
-                inbound().filter(|(_, (host, _))| is_silent(host)).map(|(node, (host, _))| (daemon(*node, host), *own)),
-            );
-        }
-        missing
     }
 
     /// The routes for other hosts. They need an [`Asker`].
     pub fn router(&self) -> Router {
         Router::new()
             .route(datagrams::PATH, post(receive))
+            .route(ping::PATH, post(respond_to_pings))
             .route(HANDSHAKE_PATH, post(handshake))
             .with_state(self.clone())
     }
 
     /// For `stack doctor`.
     pub(crate) fn findings(&self) -> Vec<Finding> {
-        let known = self.0.known.lock();
         let describe = |(host, transport): &(NetworkHost, Transport)| match transport {
             Transport::Private(address) => Some(format!("{} over the private network at {address}", host.underlay)),
-            Transport::Relayed => {
+            Transport::Relayed(Reason::BothBehindNat) => {
                 Some(format!("{} through a controller, because both hosts are behind NAT", host.underlay))
             }
-            Transport::Direct(_) | Transport::Inbound => None,
+            Transport::Relayed(Reason::Requested) => Some(format!("{} through a relay, at its request", host.underlay)),
+            Transport::Direct(_) | Transport::Inbound | Transport::Relayed(Reason::Blocked) => None,
         };
-        let paths =
-            known.hosts.values().filter_map(describe).map(|text| Finding::fine("tunnels", format!("reaches {text}")));
-        let blocked = known.private.blocked().map(|address| {
-            let text = format!("the private network passes TCP to {address}, but no tunnel; another path is used");
-            Finding::of(
-                "tunnels",
-                Verdict::Warning,
-                text,
-                "open the UDP ports of WireGuard on that network, and restart stackd",
-            )
-        });
-        paths.chain(blocked).collect()
+        let paths: Vec<_> = self.0.known.lock().hosts.values().filter_map(describe).collect();
+        paths.iter().map(|text| Finding::fine("tunnels", format!("reaches {text}"))).chain(self.warnings()).collect()
+    }
+
+    /// The firewalls that traffic bypasses.
+    pub(crate) fn warnings(&self) -> Vec<Finding> {
+        let ([low, high], known) = (self.own_ports(), self.0.known.lock());
+        let relayed = known.hosts.values().filter(|(_, transport)| *transport == Transport::Relayed(Reason::Blocked));
+        let warn = |(addresses, consequence): (Vec<IpAddr>, &str)| {
+            let more = Some(addresses.len().saturating_sub(1)).filter(|more| *more > 0);
+            let more = more.map(|more| format!(" and {more} more")).unwrap_or_default();
+            let text = format!(
+                "WireGuard gets no response from {}{more}, although TCP does; {consequence}",
+                addresses.first()?
+            );
+            let remedy = format!("open the UDP ports {low} and {high} (`encryption.port`) between the hosts");
+            Some(Finding::of("tunnels", Verdict::Warning, text, remedy))
+        };
+        let all = [
+            (relayed.map(|(host, _)| host.underlay).collect(), "container traffic is relayed in TCP, which is slower"),
+            (known.private.blocked().collect(), "that private network is not used"),
+        ];
+        all.into_iter().filter_map(warn).collect()
     }
 }
 
 #[derive(Deserialize)]
 struct Destination {
     port: u16,
+    #[serde(default)]
+    relay: bool,
 }
 
 /// The response has no content, and ends with the request.
 async fn receive(
     State(peers): State<Peers>,
     Extension(Asker(node)): Extension<Asker>,
-    Query(Destination { port }): Query<Destination>,
+    Query(Destination { port, relay }): Query<Destination>,
     body: Body,
 ) -> Result<Body, Rejection> {
     if !peers.own_ports().contains(&port) {
         return Err(Rejection::new(ErrorCode::BadRequest, format!("{port} is not a port of this host's tunnels")));
     }
     let frames = StreamReader::new(body.into_data_stream().map_err(io::Error::other));
+    let request = relay.then(|| Arc::clone(peers.0.known.lock().relay_requests.entry(node).or_default()));
     let socket_of =
         move |source| peers.0.known.lock().forwarders.get(&(node, source)).map(|known| Arc::clone(&known.socket));
-    let received = async move { datagrams::receive(frames, port, socket_of).await.map(|()| Bytes::new()) };
+    let received = async move {
+        let _request = request;
+        datagrams::receive(frames, port, socket_of).await.map(|()| Bytes::new())
+    };
     Ok(Body::from_stream(futures::stream::once(received)))
+}
+
+/// The response starts when this host listens, and ends with that.
+async fn respond_to_pings(Query(announcement): Query<ping::Announcement>) -> Result<Body, Rejection> {
+    let listener = ping::Listener::open(announcement).map_err(|error| Rejection::of(ErrorCode::Internal, &error))?;
+    Ok(Body::from_stream(futures::stream::once(listener.respond().map(|()| io::Result::Ok(Bytes::new())))))
 }
 
 async fn handshake(

@@ -1,5 +1,5 @@
 //! Pure. Which peers share a private network with this host. An address proves nothing, because many sites use the same ranges, so
-//! the peer must show its certificate there.
+//! the peer must show its certificate there, and then respond to UDP.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -17,14 +17,15 @@ pub(super) type Candidate = (NodeId, SocketAddr);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Standing {
-    Verified {
-        since: Instant,
-    },
-    Failed {
-        retry_at: Instant,
-        delay: Duration,
-    },
-    /// The peer responds there, but the tunnel does not: a firewall drops UDP.
+    Verified { since: Instant },
+    Failed { retry_at: Instant, delay: Duration, outcome: Outcome },
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Outcome {
+    Works,
+    Absent,
+    /// The peer is there, but a firewall drops UDP.
     Blocked,
 }
 
@@ -50,24 +51,23 @@ impl PrivatePaths {
             None => true,
             Some(Standing::Verified { since }) => is_broken(candidate.0) && now >= *since + SETTLING_TIME,
             Some(Standing::Failed { retry_at, .. }) => now >= *retry_at,
-            Some(Standing::Blocked) => false,
         };
         all.into_iter().filter(is_due).collect()
     }
 
-    pub(super) fn record(&mut self, candidate: Candidate, responds: bool, now: Instant) {
-        let failed = |delay: Duration| Standing::Failed { retry_at: now + delay, delay };
-        let standing = match (self.0.get(&candidate), responds) {
-            (Some(Standing::Verified { .. } | Standing::Blocked), true) => Standing::Blocked,
-            (Some(Standing::Failed { .. }) | None, true) => Standing::Verified { since: now },
-            (Some(Standing::Failed { delay, .. }), false) => failed((*delay * 2).min(MAX_RETRY)),
-            (Some(Standing::Verified { .. } | Standing::Blocked) | None, false) => failed(FIRST_RETRY),
+    pub(super) fn record(&mut self, candidate: Candidate, outcome: Outcome, now: Instant) {
+        let failed = |delay: Duration| Standing::Failed { retry_at: now + delay, delay, outcome };
+        let standing = match self.0.get(&candidate) {
+            _ if outcome == Outcome::Works => Standing::Verified { since: now },
+            Some(Standing::Failed { delay, .. }) => failed((*delay * 2).min(MAX_RETRY)),
+            Some(Standing::Verified { .. }) | None => failed(FIRST_RETRY),
         };
         self.0.insert(candidate, standing);
     }
 
     pub(super) fn blocked(&self) -> impl Iterator<Item = IpAddr> {
-        self.0.iter().filter(|(_, standing)| **standing == Standing::Blocked).map(|((_, address), _)| address.ip())
+        let is_blocked = |standing: &Standing| matches!(standing, Standing::Failed { outcome: Outcome::Blocked, .. });
+        self.0.iter().filter(move |(_, standing)| is_blocked(standing)).map(|((_, address), _)| address.ip())
     }
 }
 
@@ -76,23 +76,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_peer_that_was_down_gets_its_path_back_and_one_without_udp_does_not() {
+    fn a_path_is_used_only_after_its_last_test_has_passed() {
+        use Outcome::{Absent, Blocked, Works};
         let candidate @ (node, address) = (NodeId::from_bits(1), SocketAddr::from(([10, 0, 0, 2], 4600)));
         let (mut paths, start) = (PrivatePaths::default(), Instant::now());
         // Returns whether the address was tried, and whether it is in use afterwards.
-        let mut at = |seconds, is_broken, responds| {
+        let mut at = |seconds, is_broken, outcome| {
             let now = start + Duration::from_secs(seconds);
             let due = paths.due(vec![candidate], |_| is_broken, now);
-            due.iter().for_each(|candidate| paths.record(*candidate, responds, now));
+            due.iter().for_each(|candidate| paths.record(*candidate, outcome, now));
             (!due.is_empty(), paths.address(node, &[address]).is_some())
         };
-        assert_eq!(at(0, false, true), (true, true));
-        assert_eq!(at(100, false, false), (false, true));
-        assert_eq!(at(101, true, false), (true, false));
-        assert_eq!(at(102, true, true), (false, false));
-        assert_eq!(at(106, true, true), (true, true));
-        assert_eq!(at(107, true, true), (false, true), "the failure is that of the path before");
-        assert_eq!(at(130, true, true), (true, false));
-        assert_eq!(at(10_000, false, true), (false, false));
+        assert_eq!(at(0, false, Works), (true, true));
+        assert_eq!(at(100, false, Absent), (false, true));
+        assert_eq!(at(101, true, Absent), (true, false));
+        assert_eq!(at(102, true, Works), (false, false));
+        assert_eq!(at(106, true, Works), (true, true));
+        assert_eq!(at(107, true, Works), (false, true), "the failure is that of the path before");
+        assert_eq!(at(130, true, Blocked), (true, false));
+        assert_eq!(at(10_000, false, Works), (true, true));
     }
 }
