@@ -57,6 +57,10 @@ pub enum Incident {
     BrokenPath(usize),
     /// The worker gets this many addresses in turn while its daemon runs, and then its own again.
     NewAddresses(usize),
+    /// For a while, the firewall of this host drops UDP, so that its tunnels need a relay.
+    BlockedUdp(usize),
+    /// The daemon of this host stands still for longer than `node_timeout`.
+    SlowHost(usize),
     /// Another team tries its token on the stacks.
     OtherTeam,
     /// All controllers are lost, and the cluster is restored. The backup may be older than the last release.
@@ -125,6 +129,11 @@ pub fn generate(seed: u64) -> Vec<Incident> {
     }
     if random.percent(30) {
         incidents.insert(1 + random.below(incidents.len()), Incident::NewAddresses(1 + random.below(2)));
+    }
+    for incident in [Incident::BlockedUdp, Incident::SlowHost] {
+        if random.percent(30) {
+            incidents.insert(1 + random.below(incidents.len()), incident(1 + random.below(4)));
+        }
     }
     incidents
 }

@@ -119,6 +119,8 @@ impl OnCall<'_> {
             Incident::Traffic(event) => self.under_traffic(event),
             Incident::BrokenPath(number) => self.break_path(number),
             Incident::NewAddresses(count) => self.change_addresses(count),
+            Incident::BlockedUdp(number) => self.block_udp(number),
+            Incident::SlowHost(number) => self.stall(number),
             Incident::OtherTeam => self.check("7-other-team", "other_team_is_confined"),
         }
     }
@@ -287,6 +289,27 @@ impl OnCall<'_> {
             self.must(&format!("change_address {WORKER} {}", 50 * offset))?;
             self.eventually("4-new-address", "roaming_is_reachable")?;
         }
+        self.must("stack rm roaming")
+    }
+
+    fn block_udp(&mut self, number: usize) -> Result<(), End> {
+        self.free_disk()?;
+        self.causes.extend(["daemon:", "path:"]);
+        let is_relayed = "'tostring | contains(\"is relayed in TCP\")'";
+        // The client of `roaming_is_reachable` asks node1.
+        self.must(&format!("deploy_roaming node{} && block_udp node{number}", number.max(2)))?;
+        self.eventually("4-blocked-udp", &format!("has_problem {is_relayed} && roaming_is_reachable"))?;
+        self.must(&format!("unblock_overlay node{number}"))?;
+        self.eventually("4-blocked-udp", &format!("lacks_problem {is_relayed} && roaming_is_reachable"))?;
+        self.must("stack rm roaming")
+    }
+
+    fn stall(&mut self, number: usize) -> Result<(), End> {
+        self.free_disk()?;
+        self.causes.extend(["host:", "path:", "quorum:"]);
+        self.must(&format!("deploy_roaming node{number} && roaming_task >task && stall node{number} 15"))?;
+        self.eventually("4-slow-host", "roaming_is_reachable")?;
+        self.check("4-slow-host", "roaming_task | cmp - task")?;
         self.must("stack rm roaming")
     }
 

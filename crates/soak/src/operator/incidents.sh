@@ -90,13 +90,22 @@ nft_on() { nsenter --net --target "$(dev ls --format json | jq -er ".[] | select
 block_overlay() {
     echo "services: {idle: {$box, command: [sleep, '99999'], ports: ['8090:80'], deploy: {replicas: 4}}}" >mesh.yml
     stack deploy -n mesh mesh.yml --stable 0s && mark_notifications &&
-        nft_on "$1" 'table inet wall { chain in { type filter hook input priority 0; udp dport 4792-4795 drop; }; }'
+        nft_on "$1" 'table inet wall { chain in { type filter hook input priority 0; iifname "stackw*" drop; }; }'
 }
+block_udp() { nft_on "$1" 'table inet wall { chain in { type filter hook input priority 0; udp dport 4792-4795 drop; }; }'; }
 unblock_overlay() { nft_on "$1" 'delete table inet wall'; }
 deploy_roaming() {
     echo "services: {web: {$box, command: [busybox, httpd, -f, -p, '80', -h, /bin], ports: ['8091:80'],
         deploy: {placement: {constraints: [node.hostname == $1]}}}}" >roaming.yml
     stack deploy -n roaming roaming.yml --stable 0s
+}
+roaming_task() { stack ps roaming --all --format json | jq -ec '[.[] | [.id, .pid]]'; }
+# stall HOST SECONDS
+stall() {
+    local pid
+    pid=$(dev ls --format json | jq -er ".[] | select(.name == \"$1\").pid") && kill -STOP "$pid" || return
+    sleep "$2"
+    kill -CONT "$pid"
 }
 # change_address HOST OFFSET: from the address that it has joined with.
 change_address() {
