@@ -86,7 +86,7 @@ test: preflight
 
 # The soak tests use the optimised programs of `dist`. Other tests need the crash points of a debug build.
 test-full: test-packages
-	@scripts/test-images guest services
+	@scripts/test-images guest crowded services
 	@scripts/install-packages libseccomp-dev pkg-config
 	@scripts/build-releases
 	@$(if $(TESTS),,$(MAKE) --no-print-directory dist)

@@ -35,6 +35,8 @@ pub enum Purpose {
     Selinux,
     /// `stack cluster upgrade`, with systemd as the one that starts the previous daemon.
     Upgrade,
+    /// Installation over ssh, beside firewalls, network managers and Docker.
+    Neighbours,
 }
 
 impl Purpose {
@@ -46,13 +48,14 @@ impl Purpose {
             Self::Kernel => "guest-kernel",
             Self::Selinux => "guest-selinux",
             Self::Upgrade => "guest-upgrade",
+            Self::Neighbours => "guest-neighbours",
         }
     }
 
     /// Additional kernel command line options.
     fn kernel_options(self) -> &'static str {
         match self {
-            Self::Smoke | Self::Host | Self::Kernel | Self::Upgrade => "",
+            Self::Smoke | Self::Host | Self::Kernel | Self::Upgrade | Self::Neighbours => "",
             // Nothing can be enforced until a policy is loaded.
             Self::Selinux => " security=selinux selinux=1 enforcing=0",
         }
@@ -159,7 +162,7 @@ impl Console {
 impl Machine {
     /// Creates a copy of the guest's disk, and a second disk with the binaries and the test.
     pub fn make(purpose: Purpose) -> Self {
-        let guest = stack_testenv::tool("images/guest");
+        let guest = stack_testenv::tool(if purpose == Purpose::Neighbours { "images/crowded" } else { "images/guest" });
         let here = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/vm");
         let directory = tempfile::tempdir().expect("a temporary directory");
         let content = directory.path().join("content");

@@ -42,6 +42,11 @@ fn systemd_gets_the_previous_daemon_back_after_a_failed_upgrade() {
     run(Purpose::Upgrade);
 }
 
+#[test]
+fn a_host_with_firewalls_network_managers_and_docker() {
+    run(Purpose::Neighbours);
+}
+
 fn run(purpose: Purpose) -> Console {
     let console = Machine::make(purpose).run();
     let output = |start: &str| -> Vec<&str> {
