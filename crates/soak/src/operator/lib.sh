@@ -72,8 +72,8 @@ own_programs() {
         cp -rl "$WORK/programs" "$hosts/$host/bin" && dev restart "$host" --daemon && within 120 is "$host" ready || return
     done
 }
-# release NAME: the same programs, but the shim has another digest.
-release() {
+# make_release NAME: the same programs, but the shim has another digest.
+make_release() {
     cp -rl "$WORK/programs" "$WORK/$1" && cp --remove-destination "$WORK/programs/stack-shim" "$WORK/$1" && echo "$1" >>"$WORK/$1/stack-shim"
 }
 # without_release NAME: the members whose daemon has not been started beside that shim, or that have not installed it.

@@ -13,7 +13,7 @@ impl Operator<'_> {
     pub(super) fn upgrade(&mut self, loses_leader: bool) -> io::Result<()> {
         self.wait_for_second_client()?;
         let release = self.unique("release");
-        self.must(&format!("release {release}"))?;
+        self.must(&format!("make_release {release}"))?;
         let line =
             format!("limit=150 stack {COMMAND} ../{release} --recipients-file ../public-key --backup ../{release}.age");
         if loses_leader && self.execute(&format!("{line} --detach"))?.succeeded() {
