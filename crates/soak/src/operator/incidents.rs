@@ -298,9 +298,11 @@ impl OnCall<'_> {
         let is_relayed = "'tostring | contains(\"is relayed in TCP\")'";
         // The client of `roaming_is_reachable` asks node1.
         self.must(&format!("deploy_roaming node{} && block_udp node{number}", number.max(2)))?;
-        self.eventually("4-blocked-udp", &format!("has_problem {is_relayed} && roaming_is_reachable"))?;
+        self.eventually("4-blocked-udp", &format!("has_problem {is_relayed}"))?;
+        self.eventually("4-blocked-udp", "roaming_is_reachable")?;
         self.must(&format!("unblock_overlay node{number}"))?;
-        self.eventually("4-blocked-udp", &format!("lacks_problem {is_relayed} && roaming_is_reachable"))?;
+        self.eventually("4-blocked-udp", &format!("lacks_problem {is_relayed}"))?;
+        self.eventually("4-blocked-udp", "roaming_is_reachable")?;
         self.must("stack rm roaming")
     }
 

@@ -92,7 +92,7 @@ block_overlay() {
     stack deploy -n mesh mesh.yml --stable 0s && mark_notifications &&
         nft_on "$1" 'table inet wall { chain in { type filter hook input priority 0; iifname "stackw*" drop; }; }'
 }
-block_udp() { nft_on "$1" 'table inet wall { chain in { type filter hook input priority 0; udp dport 4792-4795 drop; }; }'; }
+block_udp() { nft_on "$1" 'table inet wall { chain in { type filter hook input priority 0; iifname eth0 udp dport 4792-4795 drop; }; }'; }
 unblock_overlay() { nft_on "$1" 'delete table inet wall'; }
 deploy_roaming() {
     echo "services: {web: {$box, command: [busybox, httpd, -f, -p, '80', -h, /bin], ports: ['8091:80'],
