@@ -57,7 +57,8 @@ fn read(path: &Path) -> io::Result<(&'static str, Release)> {
         architectures.push(match architecture_of(&program) {
             Ok(Some("x86_64")) => "amd64",
             Ok(Some("aarch64")) => "arm64",
-            Ok(_) | Err(_) => return Err(io::Error::other(format!("{name} is no program for x86_64 or aarch64"))),
+            Err(error) => return Err(io::Error::other(format!("cannot read {name}: {error}"))),
+            Ok(_) => return Err(io::Error::other(format!("{name} is no program for x86_64 or aarch64"))),
         });
         files.insert(name.to_owned(), describe(&program)?);
     }

@@ -121,13 +121,20 @@ fn as_root<'a>(script: &str, arguments: impl IntoIterator<Item = &'a str>) -> St
 
 /// The CPU architecture of a binary, in `uname -m` notation.
 pub fn architecture_of(program: &Path) -> std::io::Result<Option<&'static str>> {
-    let mut header = [0; 20];
-    File::open(program)?.read_exact(&mut header)?;
-    Ok(match (&header[..4], u16::from_le_bytes([header[18], header[19]])) {
-        (b"\x7fELF", 62) => Some("x86_64"),
-        (b"\x7fELF", 183) => Some("aarch64"),
-        _ => None,
-    })
+    let (mut header, mut file) = ([0; 64], File::open(program)?);
+    file.read_exact(&mut header)?;
+    let number = |bytes: &[u8]| bytes.iter().rfold(0, |sum, byte| sum << 8 | u64::from(*byte));
+    let architecture = match (&header[..4], number(&header[18..20])) {
+        (b"\x7fELF", 62) => "x86_64",
+        (b"\x7fELF", 183) => "aarch64",
+        _ => return Ok(None),
+    };
+    // The section headers are last. A truncated program may start, and crash at any later time.
+    let end = number(&header[40..48]).saturating_add(number(&header[58..60]) * number(&header[60..62]));
+    if file.metadata()?.len() < end {
+        return Err(std::io::Error::other("the file is truncated. Copy it again"));
+    }
+    Ok(Some(architecture))
 }
 
 /// Finds the binaries in `from`, or else next to this one.
@@ -145,14 +152,16 @@ fn find_programs(from: Option<PathBuf>) -> Result<(PathBuf, &'static str), Failu
              build`",
         ));
     }
-    let daemon = directory.join("stackd");
-    match architecture_of(&daemon) {
-        Ok(Some(architecture)) => Ok((directory, architecture)),
-        Ok(None) => {
-            Err(Failure::new(ExitCode::Failed, format!("{} is not a valid binary for the hosts", daemon.display())))
-        }
-        Err(error) => Err(Failure::new(ExitCode::Failed, format!("cannot read {}: {error}", daemon.display()))),
-    }
+    let check = |name: &str| {
+        let program = directory.join(name);
+        let unusable = |reason: String| Failure::new(ExitCode::Failed, reason);
+        let found = architecture_of(&program)
+            .map_err(|error| unusable(format!("cannot read {}: {error}", program.display())))?;
+        found.ok_or_else(|| unusable(format!("{} is not a valid binary for the hosts", program.display())))
+    };
+    let architecture = check("stackd")?;
+    PROGRAMS.into_iter().try_for_each(|name| check(name).map(drop))?;
+    Ok((directory, architecture))
 }
 
 fn write_archive(to: impl Write, programs: &Path) -> std::io::Result<()> {

@@ -308,13 +308,18 @@ fn an_upgrade_that_cannot_work_restarts_no_daemon() {
     rejects(&shelf.broken_release("unreadable", &[("PROTOCOL", "1")]), "cannot read the log");
     rejects(&shelf.broken_release("far", &[("PROTOCOL", "99"), ("OLDEST", &later)]), "releases between them");
     rejects(&shelf.broken_release("failing", &[("CHECK", "1")]), "the new stackd does not run there");
+    let damaged = shelf.release("damaged", &["stack-shim"]);
+    run(Path::new(&damaged), "truncate -s 100000 bin/stack-shim");
+    rejects(&damaged, "stack-shim: the file is truncated");
+    run(Path::new(&damaged), "cp /bin/false bin/stack-shim");
+    rejects(&damaged, "the new stack-shim does not run there");
 
     let foreign = shelf.link("arm");
     for name in PROGRAMS {
         fs::remove_file(foreign.join(name)).unwrap();
         fs::write(
             foreign.join(name),
-            [&b"\x7fELF"[..], &[0; 14], &[if cfg!(target_arch = "x86_64") { 183 } else { 62 }, 0]].concat(),
+            [&b"\x7fELF"[..], &[0; 14], &[if cfg!(target_arch = "x86_64") { 183 } else { 62 }], &[0; 45]].concat(),
         )
         .unwrap();
     }

@@ -25,7 +25,7 @@ use stack_controller::service::Failure;
 use stack_durable::Replacement;
 use stack_model::Hasher;
 use stack_model::node::PROTOCOL;
-use stack_model::upgrade::{DAEMON, HostPhase, OLDEST_PROTOCOL, Programs, ReleaseInfo};
+use stack_model::upgrade::{DAEMON, HostPhase, OLDEST_PROTOCOL, PROGRAMS, Programs, ReleaseInfo};
 use stack_routing::handle;
 use tokio::io::AsyncWriteExt as _;
 
@@ -65,8 +65,8 @@ enum UpgradeError {
     NoSpace { path: PathBuf, free: u64, needed: u64 },
     #[error("it still tries the programs of another upgrade")]
     Busy,
-    #[error("the new stackd does not run there: {0}")]
-    DoesNotRun(String),
+    #[error("the new {0} does not run there: {1}")]
+    DoesNotRun(&'static str, String),
     #[error("the upload does not have the announced size and digest")]
     Damaged,
     #[error("cannot change its programs")]
@@ -82,7 +82,7 @@ impl From<UpgradeError> for Failure {
             | UpgradeError::ForeignProgram(_)
             | UpgradeError::NoSpace { .. }
             | UpgradeError::Busy
-            | UpgradeError::DoesNotRun(_) => ErrorCode::Conflict,
+            | UpgradeError::DoesNotRun(..) => ErrorCode::Conflict,
             UpgradeError::Disk(_) => ErrorCode::Internal,
         };
         Self::new(code, chain(&error))
@@ -217,7 +217,13 @@ async fn check(
     })
     .await?;
     if !checked.is_current && checked.missing.is_empty() {
-        checked.release = Some(ask_release(&staged.join(DAEMON)).await.map_err(UpgradeError::DoesNotRun)?);
+        let release = ask_release(&staged.join(DAEMON)).await;
+        checked.release = Some(release.map_err(|reason| UpgradeError::DoesNotRun(DAEMON, reason))?);
+        // The trial runs only the daemon. A broken shim would show at the next start of a task, on all hosts.
+        for name in PROGRAMS.into_iter().filter(|name| *name != DAEMON && staged.join(name).exists()) {
+            let ran = output_of(tokio::process::Command::new(staged.join(name)).arg("--version")).await;
+            ran.map_err(|reason| UpgradeError::DoesNotRun(name, reason))?;
+        }
     }
     Ok(Json(checked))
 }
@@ -225,11 +231,15 @@ async fn check(
 /// Has a daemon read the settings and the format of the state of this host.
 async fn ask_release(program: &Path) -> Result<ReleaseInfo, String> {
     let mut command = tokio::process::Command::new(program);
-    command.arg(CHECK_FLAG).args(std::env::args_os().skip(1)).stdin(Stdio::null()).kill_on_drop(true);
-    let output = tokio::time::timeout(CHECK_TIMEOUT, command.output()).await;
+    let printed = output_of(command.arg(CHECK_FLAG).args(std::env::args_os().skip(1))).await?;
+    serde_json::from_slice(&printed).map_err(|error| format!("its check prints no version: {error}"))
+}
+
+async fn output_of(command: &mut tokio::process::Command) -> Result<Vec<u8>, String> {
+    let output = tokio::time::timeout(CHECK_TIMEOUT, command.stdin(Stdio::null()).kill_on_drop(true).output()).await;
     let output = output.map_err(|_| "its check has timed out".to_owned())?.map_err(|error| error.to_string())?;
     if output.status.success() {
-        return serde_json::from_slice(&output.stdout).map_err(|error| format!("its check prints no version: {error}"));
+        return Ok(output.stdout);
     }
     let message = String::from_utf8_lossy(&output.stderr);
     if message.contains(CHECK_FLAG) {
