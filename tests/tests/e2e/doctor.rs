@@ -210,6 +210,12 @@ fn a_bundle_has_the_logs_of_all_hosts_and_no_secret() {
     assert!(!cluster.stack(&["deploy", &file]).status.success());
     let tasks = cluster.stack_ok(&["ps", "--all", "--format", "json"]);
     assert!(tasks.contains("from-a-secret-1234") && tasks.contains("from-a-variable-5678"), "{tasks}");
+    let idle =
+        "name: tools\nservices: {idle: {image: 'busybox:test', command: [sleep, '9999'], stop_grace_period: 0s}}";
+    cluster.stack_ok(&["deploy", &cluster.file("tools.yml", idle), "--stable", "0s"]);
+    for verb in ["exec", "run"] {
+        cluster.stack_ok(&[verb, "tools/idle", "--", "true", "--password=typed-by-hand"]);
+    }
 
     cluster.dev(&["kill", "node3"]);
     let path = cluster.file("bundle.json", "");
@@ -220,6 +226,7 @@ fn a_bundle_has_the_logs_of_all_hosts_and_no_secret() {
         !content.contains("from-a-") && !content.contains("PRIVATE KEY") && content.contains("[redacted]"),
         "{content}"
     );
+    assert!(!content.contains("typed-by-hand") && content.contains("task_streams: exec"), "{content}");
     let bundle: Value = serde_json::from_str(&content).unwrap();
     assert_eq!(Vec::from_iter(bundle["missing"].as_object().unwrap().keys()), ["log/node3"]);
     for host in ["node1", "node2"] {

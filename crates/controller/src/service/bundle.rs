@@ -36,7 +36,14 @@ async fn log_of(context: &Context, node: Node) -> Part {
     if node.description.protocol < PROTOCOL_0_4 {
         return (name, Err("it runs an older release".to_owned()));
     }
-    part(&name, hosts::call::<Vec<String>>(context, &node, (Method::GET, routes::HOST_LOG.path), HOST_TIMEOUT).await)
+    let lines = hosts::call::<Vec<String>>(context, &node, (Method::GET, routes::HOST_LOG.path), HOST_TIMEOUT).await;
+    part(&name, lines.map(|lines| lines.into_iter().map(without_arguments).collect::<Vec<_>>()))
+}
+
+/// The log has the commands of `stack exec` and `stack run`, as text or JSON. No state tells which arguments are passwords.
+fn without_arguments(line: String) -> String {
+    let start = [r#" command="["#, r#""command":"["#].into_iter().find_map(|field| line.find(field));
+    start.and_then(|start| line.get(..start)).map(|kept| format!("{kept} [redacted]")).unwrap_or(line)
 }
 
 /// A part that fails is named, and costs no other: a bundle is most needed when much is broken.
