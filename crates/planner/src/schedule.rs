@@ -40,6 +40,7 @@ pub(crate) enum Unschedulable {
     Affinity(ServiceName),
     AntiAffinity(ServiceName),
     Encryption(String),
+    BehindNat,
     Outdated(&'static str),
     RejectedIt,
 }
@@ -72,6 +73,7 @@ impl Unschedulable {
             Self::Encryption(reason) => {
                 format!("cannot join its encrypted networks ({reason})")
             }
+            Self::BehindNat => format!("{} behind NAT, which only encrypted networks pass", verb("is", "are")),
             Self::Outdated(feature) => format!("{} a release without {feature}", verb("runs", "run")),
             Self::RejectedIt => format!("could not run it and {} tried again later", verb("is", "are")),
         }
@@ -271,7 +273,15 @@ pub(crate) fn rejection(state: &State, node: &Node, load: &Load, desired: TaskRe
     }
     let mut networks =
         task.with_sidecars().flat_map(|spec| spec.networks.keys()).filter_map(|name| state.networks.get(name));
+    // A service that has run there may need no other host, and a pinned replica has its data there.
+    let stays = || {
+        (desired.tolerates_full_disk && service.mode.slots().is_some())
+            || state.tasks_on(node.id).any(|task| task.service == *desired.key)
+    };
     networks.find_map(|network| {
+        if node.description.behind_nat && !encryption::is_encrypted(network) && !stays() {
+            return Some(Unschedulable::BehindNat);
+        }
         let unable = encryption::is_encrypted(network).then(|| encryption::unable(node)).flatten();
         let outdated =
             (!subnets::is_joinable(network, node)).then_some(Unschedulable::Outdated("networks of several subnets"));

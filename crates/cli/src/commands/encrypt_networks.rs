@@ -20,8 +20,25 @@ const CONVERSION_TIMEOUT: Duration = Duration::from_secs(60);
 const CHECKS: usize = 4;
 
 pub async fn run(session: &Session, encrypted: bool, verify: bool) -> Result<(), Failure> {
-    let (client, verify) = (session.client()?, verify && encrypted);
-    if verify && let Some(failure) = broken_path(&client).await? {
+    let client = session.client()?;
+    let nodes: Vec<NodeView> = client.invoke(routes::NODES, &[], QUICK).await?;
+    let behind_nat: Vec<_> =
+        nodes.into_iter().filter(|node| node.description.behind_nat).map(|node| node.name).collect();
+    if verify && !encrypted && !behind_nat.is_empty() {
+        let message = format!(
+            "nothing was changed, because only encrypted networks reach hosts behind NAT: {}",
+            behind_nat.join(", ")
+        );
+        return Err(
+            Failure::new(ExitCode::Failed, message).with_hint("remove these hosts first. `--no-verify` cuts them off")
+        );
+    }
+    let verify = verify && encrypted;
+    // The paths to hosts behind NAT can only work afterwards.
+    if verify
+        && behind_nat.is_empty()
+        && let Some(failure) = broken_path(&client).await?
+    {
         return Err(Failure::new(ExitCode::Failed, format!("nothing was changed, because {}", failure.message))
             .with_hint("see `stack doctor`. `--no-verify` skips the checks, and `--off` turns encryption off"));
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use stack_impact::{conversion, network_document};
 use stack_model::spec::{NetworkAttachment, NetworkSpec};
-use stack_model::{NodeEncryption, Readiness, StackSpec, TunnelKey};
+use stack_model::{NodeDescription, NodeEncryption, Readiness, StackSpec, TunnelKey};
 use stack_planner::apply::recovery::recover_without_controllers;
 use stack_planner::{Command, acknowledged_announcement, is_acknowledgement_awaited};
 use stack_testkit::cluster::{Cluster, node};
@@ -87,6 +87,28 @@ fn a_down_peer_is_not_waited_for() {
     assert_eq!(acknowledged_announcement(&cluster.state, node(1)), 2);
     cluster.set_readiness(2, Readiness::Ready);
     assert_eq!(acknowledged_announcement(&cluster.state, node(1)), 0, "it is back, and knows the key when it says so");
+}
+
+#[test]
+fn a_node_behind_nat_gets_no_new_service_of_an_unencrypted_network() {
+    let plain = |name: &str, replicas| {
+        let mut stack = secret_stack(replicas);
+        (stack.name, stack.networks.get_mut("secret").unwrap().encrypted) = (name.parse().unwrap(), Some(false));
+        stack
+    };
+    let mut cluster = Cluster::of_nodes(1);
+    cluster.deploy(plain("old", 1));
+    cluster.settle_over_time();
+    let present = &cluster.state.nodes[&node(1)];
+    let description = NodeDescription { behind_nat: true, ..present.description.clone() };
+    cluster.must(Command::DescribeNode { id: node(1), address: present.address, description });
+    cluster.deploy(plain("old", 2));
+    cluster.deploy(plain("new", 1));
+    cluster.settle_over_time();
+    let active = cluster.state.tasks.values().filter(|task| task.is_active());
+    assert_eq!(active.map(|task| task.service.stack.as_str()).collect::<Vec<_>>(), ["old", "old"]);
+    let reasons = format!("{:?} {:?}", cluster.decide(), cluster.state.services);
+    assert!(reasons.contains("is behind NAT"), "{reasons}");
 }
 
 #[test]

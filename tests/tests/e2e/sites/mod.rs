@@ -181,6 +181,12 @@ fn hosts_behind_nat_serve_logs_exec_moves_and_standby_copies_but_become_no_contr
     sites.ok(&format!("volume move db_rows --to {standby}"));
     assert_eq!(sites.wait("the moved task", || sites.try_stack(&["exec", "db/db", "cat", "/data/rows"])).len(), LARGE);
 
+    let refused = sites.try_stack(&["cluster", "encrypt-networks", "--off"]).unwrap_err();
+    assert!(refused.contains("behind NAT: host13, host14"), "{refused}");
+    sites.ok("cluster encrypt-networks --off --no-verify");
+    sites.ok("cluster encrypt-networks");
+    wait_for_all_paths(&sites, "");
+
     let refused = sites.try_stack(&["node", "promote", "host14"]).unwrap_err();
     assert!(refused.contains("is behind NAT"), "{refused}");
     let mut sites = sites;
