@@ -585,9 +585,6 @@ impl Daemon {
             .spawn(self.member_tasks.token().run_until_cancelled_owned(network.follow(description.clone())));
         if identity.raft_id.is_none() {
             description.send_modify(|description| description.behind_nat = identity.behind_nat);
-            let directory = self.configuration.state_directory.clone();
-            let nat = nat::follow(Arc::clone(credentials), directory, address, router, description.clone());
-            self.member_tasks.spawn(self.member_tasks.token().run_until_cancelled_owned(nat));
         }
         let able = peers.tunnels().implementation().await;
         match &able {
@@ -679,6 +676,11 @@ impl Daemon {
             standalone,
         );
         let session = Arc::new(session);
+        if identity.raft_id.is_none() {
+            let (directory, session) = (self.configuration.state_directory.clone(), Arc::clone(&session));
+            let nat = nat::follow(Arc::clone(credentials), directory, address, router, session, description.clone());
+            self.member_tasks.spawn(self.member_tasks.token().run_until_cancelled_owned(nat));
+        }
         let (broken_paths, paths) = watch::channel(None);
         let probes = stack_agent::network::paths::monitor(node, networks.clone(), path_mtu, broken_paths);
         let upkeep = peers.clone().maintain(description.subscribe(), paths.clone());

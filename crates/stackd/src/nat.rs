@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
+use stack_agent::session::Session;
 use stack_controller::http::listener;
 use stack_identity::{Credentials, Hairpin, relay};
 use stack_model::NodeDescription;
@@ -17,10 +18,12 @@ use tokio_util::sync::CancellationToken;
 use crate::daemon::{Failure, chain};
 use crate::description::is_own;
 
-/// A change of the host's own routes or addresses starts a detection at once.
+/// A change of the host's own routes or addresses, or a lost connection, starts a detection at once.
 const INTERVAL: Duration = Duration::from_secs(120);
 /// While a controller does not respond.
 const RETRY_INTERVAL: Duration = Duration::from_secs(15);
+/// How often the host looks whether it still has its advertised address.
+const ADDRESS_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Where this host reaches its own listener.
 fn local(listen: SocketAddr) -> SocketAddr {
@@ -59,12 +62,14 @@ pub async fn follow(
     directory: PathBuf,
     advertised: SocketAddr,
     router: Router,
+    session: Arc<Session>,
     description: watch::Sender<NodeDescription>,
 ) {
     let detect = async {
         let mut changes = description.subscribe();
         loop {
             let before = changes.borrow_and_update().behind_nat;
+            let was_own = is_own(advertised.ip());
             let responses = relay::detect_nat(&credentials, advertised).await.unwrap_or_else(|_| vec![None]);
             let behind_nat = is_behind_nat(before, &responses);
             if behind_nat != before {
@@ -75,7 +80,16 @@ pub async fn follow(
                 }
             }
             let interval = if responses.contains(&None) { RETRY_INTERVAL } else { INTERVAL };
-            let _ = tokio::time::timeout(interval, changes.changed()).await;
+            let moved = async {
+                while is_own(advertised.ip()) == was_own {
+                    tokio::time::sleep(ADDRESS_INTERVAL).await;
+                }
+            };
+            tokio::select! {
+                _ = tokio::time::timeout(interval, changes.changed()) => {}
+                () = session.reconnected() => {}
+                () = moved => {}
+            }
         }
     };
     let accept = async {

@@ -156,6 +156,26 @@ fn a_host_that_only_others_reach_keeps_its_tasks() {
 }
 
 #[test]
+fn a_worker_notices_a_new_public_address_that_none_of_its_links_shows() {
+    let cluster = crate::cluster(2, 1, &[]);
+    let old = cluster.host("node2").address.to_string();
+    let new = format!("{}.99", old.rsplit_once('.').unwrap().0);
+    on_host(&cluster, "node2", &["ip", "address", "add", &format!("{new}/24"), "dev", "eth0"]).unwrap();
+    cluster.dev(&["restart", "node2", "--daemon"]);
+    deploy(&cluster);
+    let gone = format!("chain in {{ type filter hook prerouting priority -300; iifname eth0 ip daddr {old} drop; }}");
+    let source = format!("chain out {{ type nat hook postrouting priority 90; oifname eth0 snat to {new}; }}");
+    on_host(&cluster, "node2", &["nft", &format!("table ip gateway {{ {gone}; {source}; }}")]).unwrap();
+    let (changed, (task, _)) = (Instant::now(), tasks(&cluster).into_iter().find(|(_, node)| node == "node2").unwrap());
+    cluster.wait("exec at the new address", || {
+        let output = cluster.stack(&["exec", task.as_str().unwrap(), "true"]);
+        output.status.success().then_some(()).ok_or(text(&output))
+    });
+    assert!(changed.elapsed() < Duration::from_secs(80), "only the periodic detection has noticed it");
+    cluster.down();
+}
+
+#[test]
 fn a_host_behind_nat_survives_a_stall_and_the_loss_of_its_connections() {
     let cluster = failover_cluster(2, 1, &[]);
     deploy(&cluster);

@@ -9,7 +9,6 @@ mod standby_heartbeats;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -127,7 +126,7 @@ pub struct Session {
     /// When a leader first accepted this incarnation.
     known_since: OnceLock<Instant>,
     /// Whether a leader with a quorum has answered the last heartbeat.
-    has_leader: AtomicBool,
+    has_leader: watch::Sender<bool>,
     /// When a leader of an older version was last seen.
     older_leader: Mutex<Option<Instant>>,
     /// The node's controller role, as of the last heartbeat.
@@ -167,7 +166,7 @@ impl Session {
             standalone,
             admitted: watch::Sender::new(true),
             known_since: OnceLock::new(),
-            has_leader: AtomicBool::new(false),
+            has_leader: watch::Sender::new(false),
             older_leader: Mutex::default(),
             seat: watch::Sender::new(None),
             shutdown: watch::Sender::new(Shutdown::No),
@@ -176,7 +175,15 @@ impl Session {
     }
 
     pub(crate) fn has_leader(&self) -> bool {
-        self.has_leader.load(Ordering::Relaxed)
+        *self.has_leader.borrow()
+    }
+
+    /// Returns when heartbeats have failed, and succeed again.
+    pub async fn reconnected(&self) {
+        let mut has_leader = self.has_leader.subscribe();
+        // The sender lives as long as the session.
+        let _ = has_leader.changed().await;
+        let _ = has_leader.wait_for(|has_leader| *has_leader).await;
     }
 
     pub(crate) fn clone_address(&self) -> Option<SocketAddr> {
@@ -338,7 +345,8 @@ impl Session {
             let request = HeartbeatRequest { node: self.config.node, life: self.incarnation() };
             let answer: Result<HeartbeatResponse, _> =
                 self.leader.call(routes::NODE_HEARTBEAT, None::<&()>, Some(&request), HEARTBEAT_TIMEOUT).await;
-            self.has_leader.store(answer.as_ref().is_ok_and(|response| !response.lacks_quorum), Ordering::Relaxed);
+            let has_leader = answer.as_ref().is_ok_and(|response| !response.lacks_quorum);
+            self.has_leader.send_if_modified(|before| std::mem::replace(before, has_leader) != has_leader);
             match answer {
                 Ok(response) => {
                     if failures >= FAILURES_BEFORE_WARNING {
