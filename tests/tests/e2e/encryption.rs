@@ -222,6 +222,29 @@ fn talk(address: SocketAddr, stop: &AtomicBool, done: &AtomicUsize) -> Result<()
 }
 
 #[test]
+fn tunnels_pass_jumbo_frames() {
+    let cluster = cluster(2, 1, &[]);
+    for host in ["node1", "node2"] {
+        let link = on_host(&cluster, host, &["ip", "-j", "link", "show", "eth0"]).unwrap();
+        let index = serde_json::from_str::<Value>(&link).unwrap()[0]["link_index"].as_u64().unwrap();
+        let outer = format!("ip link set $(ip -o link | sed -n 's/^{index}: \\([^@]*\\)@.*/\\1/p') mtu 9000");
+        assert!(std::process::Command::new("sh").args(["-c", &outer]).status().unwrap().success());
+        on_host(&cluster, host, &["ip", "link", "set", "eth0", "mtu", "9000"]).unwrap();
+        cluster.dev(&["restart", host, "--daemon"]);
+    }
+    let (clients, all) = deployed(&cluster, true, 2);
+    let task = clients[0]["id"].as_str().unwrap();
+    assert_eq!(cluster.stack_ok(&["exec", task, "cat", "/sys/class/net/eth0/mtu"]).trim(), "8870");
+    for address in all.iter().filter(|address| address.is_ipv4()) {
+        cluster.wait("a large echo", || {
+            let ping = cluster.stack(&["exec", task, "--", "ping", "-c1", "-W2", "-s8800", &address.to_string()]);
+            ping.status.success().then_some(()).ok_or(text(&ping))
+        });
+    }
+    cluster.down();
+}
+
+#[test]
 fn keys_rotate_under_load_without_loss() {
     let cluster = cluster(2, 1, &["--set", "encryption.rotate_after=\"5s\""]);
     let file = r#"name: echo

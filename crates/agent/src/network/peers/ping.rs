@@ -149,3 +149,37 @@ pub(super) async fn ping(open: &OpenHost, daemon: (NodeId, SocketAddr), own_port
     };
     timeout(TIMEOUT, exchange).await.ok().flatten()
 }
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use axum::extract::Query;
+    use futures::FutureExt as _;
+
+    use super::*;
+
+    /// A daemon that listens for the announced nonce, or for another one.
+    fn daemon(hears: bool) -> OpenHost {
+        Arc::new(move |_, path, _| {
+            let Query(Announcement { nonce, ipv6 }) = Query::try_from_uri(&path.parse().unwrap()).unwrap();
+            let listener = Listener::open(Announcement { nonce: nonce ^ u32::from(!hears), ipv6 }).unwrap();
+            async { Ok(futures::stream::once(listener.respond().map(|()| Ok("".into()))).boxed()) }.boxed()
+        })
+    }
+
+    #[tokio::test]
+    async fn only_a_peer_that_listens_gives_a_verdict() {
+        for address in ["127.0.0.1:0", "[::1]:0"] {
+            let wireguard = UdpSocket::bind(address).unwrap();
+            let to = wireguard.local_addr().unwrap();
+            let peer = (NodeId::from_bits(1), to);
+            assert_eq!(ping(&daemon(true), peer, 4794, to).await, Some(true));
+            // The kernel delivers it only with a valid checksum.
+            assert_eq!(wireguard.recv_from(&mut [0; 200]).unwrap(), (PAYLOAD, (to.ip(), 4794).into()));
+            assert_ne!(ping(&daemon(false), peer, 4794, to).await, Some(true));
+            let down: OpenHost = Arc::new(|_, _, _| async { Err(io::ErrorKind::NotConnected.into()) }.boxed());
+            assert_eq!(ping(&down, peer, 4794, to).await, None);
+        }
+    }
+}
