@@ -146,6 +146,12 @@ fn traffic_passes_encrypted_between_all_sites_and_returns_after_a_new_address() 
     wait_for_all_paths(&sites, "");
     sites.wait("no problems", || sites.try_stack(&["status", "--exit-code"]));
 
+    // The homes still receive from this host, and so hear no silence.
+    let wall =
+        "table inet wall { chain in { type filter hook input priority 0; iifname != lo udp dport 4794-4795 drop; }; }";
+    sites.run(12, &[&nft, wall]).unwrap();
+    wait_for_all_paths(&sites, "");
+
     assert!(!sites.line.has_carried(SECRET) && !sites.line.has_carried("GET /"));
     let _ = sites.run(FAR_HOME, &["curl", "-m5", &format!("http://198.18.0.11:8011/{SECRET}")]);
     assert!(sites.line.has_carried(SECRET), "the recording shows a request from outside of the cluster");

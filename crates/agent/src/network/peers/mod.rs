@@ -65,6 +65,7 @@ struct Inner {
 
 #[derive(Default)]
 struct Known {
+    is_behind_nat: bool,
     hosts: BTreeMap<NodeId, (NetworkHost, Transport)>,
     own_keys: Vec<(Slot, PublicKey)>,
     private: PrivatePaths,
@@ -106,6 +107,7 @@ impl Peers {
         let is_behind_nat = hosts.remove(&self.0.own).is_some_and(|own| own.behind_nat);
         let known = &mut *self.0.known.lock();
         known.own_keys = networks.keys.iter().map(|key| (key.slot, key.private_key.public())).collect();
+        known.is_behind_nat = is_behind_nat;
         known.hosts.clear();
         known.relay_requests.retain(|_, requests| Arc::strong_count(requests) > 1);
         let (mut peers, mut forwarders) = (BTreeSet::new(), std::mem::take(&mut known.forwarders));
@@ -182,7 +184,9 @@ impl Peers {
     /// The firewalls that traffic bypasses.
     pub(crate) fn warnings(&self) -> Vec<Finding> {
         let ([low, high], known) = (self.own_ports(), self.0.known.lock());
-        let relayed = known.hosts.values().filter(|(_, transport)| *transport == Transport::Relayed(Reason::Blocked));
+        let relayed = known.hosts.iter().filter(|(node, (_, transport))| {
+            *transport == Transport::Relayed(Reason::Blocked) && known.public.has_verdict(**node)
+        });
         let warn = |(addresses, consequence): (Vec<IpAddr>, &str)| {
             let more = Some(addresses.len().saturating_sub(1)).filter(|more| *more > 0);
             let more = more.map(|more| format!(" and {more} more")).unwrap_or_default();
@@ -194,7 +198,10 @@ impl Peers {
             Some(Finding::of("tunnels", Verdict::Warning, text, remedy))
         };
         let all = [
-            (relayed.map(|(host, _)| host.underlay).collect(), "container traffic is relayed in TCP, which is slower"),
+            (
+                relayed.map(|(_, (host, _))| host.underlay).collect(),
+                "container traffic is relayed in TCP, which is slower",
+            ),
             (known.private.blocked().collect(), "that private network is not used"),
         ];
         all.into_iter().filter_map(warn).collect()

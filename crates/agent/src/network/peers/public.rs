@@ -18,6 +18,8 @@ struct Path {
     silent_since: Option<Instant>,
     tested_at: Option<Instant>,
     is_blocked: bool,
+    /// Of the last test.
+    has_verdict: bool,
 }
 
 #[derive(Debug, Default)]
@@ -28,10 +30,19 @@ impl PublicPaths {
         self.0.get(&node).is_some_and(|path| path.is_blocked)
     }
 
+    /// False for a blocked peer that has gone down.
+    pub(super) fn has_verdict(&self, node: NodeId) -> bool {
+        self.0.get(&node).is_some_and(|path| path.has_verdict)
+    }
+
     /// Forgets all other peers, and returns those to test, the one that has waited longest first.
+    ///
+    /// A loss in one direction is silence only for the host that does not receive, and that cannot test a peer behind NAT. So a host
+    /// behind NAT tests all its peers.
     pub(super) fn due<'a>(
         &mut self,
         all: impl Iterator<Item = (NodeId, Option<&'a PeerState>)>,
+        is_behind_nat: bool,
         now: Instant,
     ) -> Vec<NodeId> {
         let observe = |(node, tunnel): (NodeId, Option<&PeerState>)| {
@@ -47,7 +58,7 @@ impl PublicPaths {
         };
         self.0 = all.map(observe).collect();
         let is_due = |path: &Path| {
-            (path.is_blocked || path.silent_since.is_some_and(|since| now >= since + SILENCE))
+            (is_behind_nat || path.is_blocked || path.silent_since.is_some_and(|since| now >= since + SILENCE))
                 && path.tested_at.is_none_or(|at| now >= at + RETEST)
         };
         let mut due: Vec<_> = self.0.iter().filter(|(_, path)| is_due(path)).collect();
@@ -58,7 +69,7 @@ impl PublicPaths {
     /// Returns whether the verdict is new. A test without one changes no path.
     pub(super) fn record(&mut self, node: NodeId, passes: Option<bool>, now: Instant) -> bool {
         let Some(path) = self.0.get_mut(&node) else { return false };
-        (path.tested_at, path.silent_since) = (Some(now), None);
+        (path.tested_at, path.silent_since, path.has_verdict) = (Some(now), None, passes.is_some());
         passes.is_some_and(|passes| std::mem::replace(&mut path.is_blocked, !passes) == passes)
     }
 }
@@ -77,7 +88,7 @@ mod tests {
         let mut at = |seconds, (sent, received), passes| {
             let now = start + Duration::from_secs(seconds);
             let tunnel = PeerState { public_key, endpoint: None, handshake_seconds: Some(1), received, sent };
-            let due = paths.due([(node, Some(&tunnel))].into_iter(), now);
+            let due = paths.due([(node, Some(&tunnel))].into_iter(), false, now);
             due.iter().for_each(|node| _ = paths.record(*node, passes, now));
             (!due.is_empty(), paths.is_blocked(node))
         };

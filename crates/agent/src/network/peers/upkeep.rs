@@ -105,7 +105,7 @@ impl Peers {
             .filter(|(_, (host, transport))| !host.behind_nat && !matches!(transport, Transport::Private(_)));
         let public =
             public.map(|(node, (host, _))| (*node, keys(host).next().and_then(|(key, _)| states.get(&key).copied())));
-        let due = known.public.due(public, Instant::now()).into_iter().take(CHECKS_PER_ROUND);
+        let due = known.public.due(public, known.is_behind_nat, Instant::now()).into_iter().take(CHECKS_PER_ROUND);
         due.filter_map(|node| Some(daemon(node, &known.hosts.get(&node)?.0))).collect()
     }
 
