@@ -164,6 +164,13 @@ impl Mesh {
         client.head(format!("https://{name}:{}/", address.port())).send().await.is_ok()
     }
 
+    /// Whether the node responds now through the relay of this controller.
+    pub async fn responds_through(&self, controller: SocketAddr, target: (NodeId, SocketAddr)) -> bool {
+        let Ok(pool) = self.relayed_pool(controller, Lane::Calls, target) else { return false };
+        let request = self.request(&pool, target, http::Method::HEAD, "/", "".into());
+        pool.execute(target, request, None).await.is_ok()
+    }
+
     /// Sends a request. The response may have any status, and should be read promptly.
     pub async fn send(
         &self,
@@ -268,20 +275,29 @@ impl Mesh {
         Ok(pool)
     }
 
-    async fn connect_through(
+    fn relayed_pool(
         &self,
         controller: SocketAddr,
         lane: Lane,
         target: (NodeId, SocketAddr),
     ) -> Result<Pool, MeshError> {
-        let pool = match self.relayed.lock().entry((controller, lane)) {
+        Ok(match self.relayed.lock().entry((controller, lane)) {
             Entry::Occupied(known) => known.get().clone(),
             Entry::Vacant(new) => {
                 // Calls share the host's connection to the controller with streams, and may wait behind them.
                 let pool = self.relays.proxied(controller, self.stream_timeout).and_then(Pool::new);
                 new.insert(pool.map_err(|error| failure(target.0, target.1, None, &error))?).clone()
             }
-        };
+        })
+    }
+
+    async fn connect_through(
+        &self,
+        controller: SocketAddr,
+        lane: Lane,
+        target: (NodeId, SocketAddr),
+    ) -> Result<Pool, MeshError> {
+        let pool = self.relayed_pool(controller, lane, target)?;
         if let Err(error) = self.greet(&pool, target).await {
             // The second attempt shows whether it was the connection that broke, or the relay.
             let MeshError::Broken { .. } = error else { return Err(error) };

@@ -155,17 +155,40 @@ fn a_host_that_only_others_reach_keeps_its_tasks() {
     cluster.down();
 }
 
+/// The host gets another address, as at a gateway, and nothing reaches its advertised one.
+fn deploy_and_translate(cluster: &NamespacedCluster, host: &str) {
+    let old = cluster.host(host).address.to_string();
+    let new = format!("{}.99", old.rsplit_once('.').unwrap().0);
+    on_host(cluster, host, &["ip", "address", "add", &format!("{new}/24"), "dev", "eth0"]).unwrap();
+    cluster.dev(&["restart", host, "--daemon"]);
+    deploy(cluster);
+    let gone = format!("chain in {{ type filter hook prerouting priority -300; iifname eth0 ip daddr {old} drop; }}");
+    let source = format!("chain out {{ type nat hook postrouting priority 90; oifname eth0 snat to {new}; }}");
+    on_host(cluster, host, &["nft", &format!("table ip gateway {{ {gone}; {source}; }}")]).unwrap();
+}
+
+#[test]
+fn a_host_behind_nat_that_other_controllers_reach_stays_up() {
+    let cluster = failover_cluster(4, 3, &[]);
+    deploy_and_translate(&cluster, "node4");
+    let node = || serde_json::from_str::<Value>(&cluster.stack_ok(&["node", "inspect", "node4"])).unwrap();
+    let before = cluster.wait("a ready host behind NAT", || {
+        let (node, status) = (node(), cluster.stack_ok(&["status"]));
+        let is_heard = node["readiness"] == "ready" && !status.contains("heartbeats");
+        (is_heard && node["description"]["behind_nat"] == true).then_some(node).ok_or(status)
+    });
+    let address = cluster.host(&leader(&cluster)).address;
+    filter(&cluster, "node4", "input", &format!("ip saddr {address} drop"));
+    wait_for_status(&cluster, "heartbeats");
+    std::thread::sleep(OUTAGE);
+    assert_eq!(node()["readiness_since"], before["readiness_since"], "{}", cluster.logs());
+    cluster.down();
+}
+
 #[test]
 fn a_worker_notices_a_new_public_address_that_none_of_its_links_shows() {
     let cluster = crate::cluster(2, 1, &[]);
-    let old = cluster.host("node2").address.to_string();
-    let new = format!("{}.99", old.rsplit_once('.').unwrap().0);
-    on_host(&cluster, "node2", &["ip", "address", "add", &format!("{new}/24"), "dev", "eth0"]).unwrap();
-    cluster.dev(&["restart", "node2", "--daemon"]);
-    deploy(&cluster);
-    let gone = format!("chain in {{ type filter hook prerouting priority -300; iifname eth0 ip daddr {old} drop; }}");
-    let source = format!("chain out {{ type nat hook postrouting priority 90; oifname eth0 snat to {new}; }}");
-    on_host(&cluster, "node2", &["nft", &format!("table ip gateway {{ {gone}; {source}; }}")]).unwrap();
+    deploy_and_translate(&cluster, "node2");
     let (changed, (task, _)) = (Instant::now(), tasks(&cluster).into_iter().find(|(_, node)| node == "node2").unwrap());
     cluster.wait("exec at the new address", || {
         let output = cluster.stack(&["exec", task.as_str().unwrap(), "true"]);

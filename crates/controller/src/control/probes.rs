@@ -51,10 +51,6 @@ impl Control {
         if node.id == store.node() {
             return true;
         }
-        // Its address may be that of a stranger at the site of the prober.
-        if node.description.behind_nat {
-            return self.acknowledges(node.id).await;
-        }
         let request = ReachRequest { address: node.address, timeout_milliseconds: Milliseconds::from(PROBE_TIMEOUT).0 };
         let ask = async |witness| {
             tokio::time::sleep(WITNESS_DELAY).await;
@@ -62,9 +58,17 @@ impl Control {
         };
         let mut answers = FuturesUnordered::new();
         answers.push(self.acknowledges(node.id).boxed());
-        answers.push(async { tcp::reach(node.address, PROBE_TIMEOUT).await != Reach::Silent }.boxed());
-        for witness in witnesses {
-            answers.push(ask(witness).boxed());
+        if node.description.behind_nat {
+            // Its address may be that of a stranger at the site of the prober, but it listens at every controller.
+            let state = store.state();
+            for relay in witnesses.iter().filter(|witness| state.controllers.contains_key(&witness.id)) {
+                let responds = store.mesh().responds_through(relay.address, (node.id, node.address));
+                answers
+                    .push(tokio::time::timeout(PROBE_TIMEOUT, responds).map(|responds| responds == Ok(true)).boxed());
+            }
+        } else {
+            answers.push(async { tcp::reach(node.address, PROBE_TIMEOUT).await != Reach::Silent }.boxed());
+            answers.extend(witnesses.iter().map(|witness| ask(witness).boxed()));
         }
         while let Some(has_answered) = answers.next().await {
             if has_answered {
