@@ -313,6 +313,8 @@ fn an_upgrade_that_cannot_work_restarts_no_daemon() {
     rejects(&damaged, "stack-shim: the file is truncated");
     run(Path::new(&damaged), "cp /bin/false bin/stack-shim");
     rejects(&damaged, "the new stack-shim does not run there");
+    run(Path::new(&damaged), "cp bin/stack-tunnel bin/stack-shim");
+    rejects(&damaged, "names another program");
 
     let foreign = shelf.link("arm");
     for name in PROGRAMS {

@@ -22,6 +22,8 @@ use crate::request::{QUICK, Session, Timeouts};
 /// Each host computes the digests of its programs.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
+/// A controller that has restarted responds with an old state until it has applied its log.
+const CATCH_UP_TIME: Duration = Duration::from_secs(20);
 /// Enough for the failed trial of an only controller, with the default timeout.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(90);
 /// After the last restart, the state may need a moment to show every vote again.
@@ -208,7 +210,7 @@ async fn follow(
     mut upgrade: UpgradeView,
     timeouts: Timeouts,
 ) -> Result<(UpgradeView, UpgradeOutcome), Failure> {
-    let mut reported = Vec::new();
+    let (mut reported, mut missing_since) = (Vec::new(), None);
     loop {
         let lines = progress_lines(&upgrade);
         lines.iter().filter(|line| !reported.contains(*line)).for_each(|line| output::progress(line));
@@ -223,7 +225,8 @@ async fn follow(
         }
         tokio::time::sleep(POLL_INTERVAL).await;
         match last_upgrade(client).await.map_err(Failure::from) {
-            Ok(Some(next)) if next.id == upgrade.id => upgrade = next,
+            Ok(Some(next)) if next.id == upgrade.id => (upgrade, missing_since) = (next, None),
+            Ok(_) if missing_since.get_or_insert_with(std::time::Instant::now).elapsed() < CATCH_UP_TIME => {}
             Ok(_) => {
                 let message = "the upgrade has ended, and another command has removed its outcome";
                 return Err(Failure::new(ExitCode::NotConverged, message).with_hint("run this command again"));

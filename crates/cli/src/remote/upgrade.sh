@@ -76,7 +76,7 @@ stage)
     tar -xf - -C $work/new
     $work/new/stackd --check-upgrade >$work/release || fail "the new stackd does not run there"
     for name in $programs; do
-        "$work/new/$name" --version >/dev/null || fail "the new $name does not run there"
+        "$work/new/$name" --version | grep -q "^$name " || fail "the new $name does not run there"
     done
     node=$($work/new/stack --socket /run/stack/stackd.sock cluster upgrade --print-node-id) || fail "its stackd does not respond"
     [ "$node" = "$2" ] || fail "ssh has reached another host. Name the right one with --ssh"

@@ -222,7 +222,10 @@ async fn check(
         // The trial runs only the daemon. A broken shim would show at the next start of a task, on all hosts.
         for name in PROGRAMS.into_iter().filter(|name| *name != DAEMON && staged.join(name).exists()) {
             let ran = output_of(tokio::process::Command::new(staged.join(name)).arg("--version")).await;
-            ran.map_err(|reason| UpgradeError::DoesNotRun(name, reason))?;
+            let printed = ran.map_err(|reason| UpgradeError::DoesNotRun(name, reason))?;
+            if !printed.starts_with(format!("{name} ").as_bytes()) {
+                return Err(UpgradeError::DoesNotRun(name, "its `--version` names another program".to_owned()).into());
+            }
         }
     }
     Ok(Json(checked))
