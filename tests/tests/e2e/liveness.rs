@@ -168,7 +168,7 @@ fn deploy_and_translate(cluster: &NamespacedCluster, host: &str) {
 }
 
 #[test]
-fn a_host_behind_nat_that_other_controllers_reach_stays_up() {
+fn a_host_behind_nat_stays_up_while_its_daemon_restarts_or_other_controllers_reach_it() {
     let cluster = failover_cluster(4, 3, &[]);
     deploy_and_translate(&cluster, "node4");
     let node = || serde_json::from_str::<Value>(&cluster.stack_ok(&["node", "inspect", "node4"])).unwrap();
@@ -177,11 +177,27 @@ fn a_host_behind_nat_that_other_controllers_reach_stays_up() {
         let is_heard = node["readiness"] == "ready" && !status.contains("heartbeats");
         (is_heard && node["description"]["behind_nat"] == true).then_some(node).ok_or(status)
     });
+    cluster.dev(&["kill", "node4", "--daemon"]);
+    std::thread::sleep(OUTAGE);
+    cluster.dev(&["restart", "node4", "--daemon"]);
+    let wait_for_heartbeats = || {
+        cluster.wait("heartbeats", || {
+            Some(cluster.stack_ok(&["status"])).filter(|status| status.contains("heartbeats")).map_or(Ok(()), Err)
+        });
+    };
+    wait_for_heartbeats();
+
     let address = cluster.host(&leader(&cluster)).address;
     filter(&cluster, "node4", "input", &format!("ip saddr {address} drop"));
     wait_for_status(&cluster, "heartbeats");
     std::thread::sleep(OUTAGE);
     assert_eq!(node()["readiness_since"], before["readiness_since"], "{}", cluster.logs());
+
+    on_host(&cluster, "node4", &["nft", "delete table inet wall"]).unwrap();
+    wait_for_heartbeats();
+    cluster.dev(&["kill", "node4"]);
+    let killed = now();
+    assert!(wait_until_down(&cluster, "node4").saturating_sub(killed) < 15_000, "a dead host counts as slow");
     cluster.down();
 }
 

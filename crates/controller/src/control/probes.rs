@@ -59,6 +59,11 @@ impl Control {
         let mut answers = FuturesUnordered::new();
         answers.push(self.acknowledges(node.id).boxed());
         if node.description.behind_nat {
+            // Only a running kernel closes connections so soon, as when the daemon restarts.
+            let is_closed = |sockets: &Vec<Weak<OwnedFd>>| sockets.last().is_some_and(|last| last.strong_count() == 0);
+            if self.inner.sockets.lock().get(&node.id).is_some_and(is_closed) {
+                return true;
+            }
             // Its address may be that of a stranger at the site of the prober, but it listens at every controller.
             let state = store.state();
             for relay in witnesses.iter().filter(|witness| state.controllers.contains_key(&witness.id)) {
