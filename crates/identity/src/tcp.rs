@@ -13,6 +13,15 @@ use tokio::net::TcpStream;
 /// The most that Linux permits. The protocol on a connection decides when it ends.
 const KEEPALIVE_PROBES: u32 = 127;
 
+/// With the headers of IPv6 and TCP it makes 1,200 bytes, the smallest path MTU that networks follow.
+const MAX_SEGMENT: u32 = 1140;
+
+/// Limits the segments of a listener's connections, in both directions. On a path that drops large packets without ICMP, TLS
+/// handshakes would hang, and with them heartbeats.
+pub fn limit_segments(listener: &impl AsFd) -> io::Result<()> {
+    Ok(setsockopt(listener, sockopt::TcpMaxSeg, &MAX_SEGMENT)?)
+}
+
 /// Opens a connection and closes it.
 pub async fn reach(address: SocketAddr, timeout: Duration) -> Reach {
     match tokio::time::timeout(timeout, TcpStream::connect(address)).await {

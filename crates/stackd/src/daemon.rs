@@ -418,6 +418,7 @@ impl Daemon {
         let listen = *self.listen_address.borrow();
         let listener =
             TcpListener::bind(listen).await.map_err(|error| format!("cannot listen on {listen}: {error}"))?;
+        stack_identity::tcp::limit_segments(&listener)?;
         // A kernel whose queue is full answers no probes, and a stalled daemon would count as a dead host.
         nix::sys::socket::listen(&listener, nix::sys::socket::Backlog::MAXCONN)?;
         Ok(listener)
@@ -676,12 +677,19 @@ impl Daemon {
             standalone,
         );
         let session = Arc::new(session);
+        let (broken_paths, paths) = watch::channel(None);
         if identity.raft_id.is_none() {
             let (directory, session) = (self.configuration.state_directory.clone(), Arc::clone(&session));
-            let nat = nat::follow(Arc::clone(credentials), directory, address, router, session, description.clone());
+            let nat = nat::follow(
+                Arc::clone(credentials),
+                directory,
+                address,
+                router,
+                (session, paths.clone()),
+                description.clone(),
+            );
             self.member_tasks.spawn(self.member_tasks.token().run_until_cancelled_owned(nat));
         }
-        let (broken_paths, paths) = watch::channel(None);
         let probes = stack_agent::network::paths::monitor(node, networks.clone(), path_mtu, broken_paths);
         let upkeep = peers.clone().maintain(description.subscribe(), paths.clone());
         self.member_tasks.spawn(self.member_tasks.token().run_until_cancelled_owned(upkeep));

@@ -1,5 +1,6 @@
 //! Detects NAT in front of a worker, and keeps it reachable through the controllers' relays.
 
+use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
@@ -11,6 +12,7 @@ use stack_agent::session::Session;
 use stack_controller::http::listener;
 use stack_identity::{Credentials, Hairpin, relay};
 use stack_model::NodeDescription;
+use stack_model::alert::BrokenPath;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -18,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 use crate::daemon::{Failure, chain};
 use crate::description::is_own;
 
-/// A change of the host's own routes or addresses, or a lost connection, starts a detection at once.
+/// A change of the host's own routes or addresses, a lost connection or a broken path starts a detection at once.
 const INTERVAL: Duration = Duration::from_secs(120);
 /// While a controller does not respond.
 const RETRY_INTERVAL: Duration = Duration::from_secs(15);
@@ -62,7 +64,7 @@ pub async fn follow(
     directory: PathBuf,
     advertised: SocketAddr,
     router: Router,
-    session: Arc<Session>,
+    (session, mut broken_paths): (Arc<Session>, watch::Receiver<Option<BTreeSet<BrokenPath>>>),
     description: watch::Sender<NodeDescription>,
 ) {
     let detect = async {
@@ -89,6 +91,7 @@ pub async fn follow(
                 _ = tokio::time::timeout(interval, changes.changed()) => {}
                 () = session.reconnected() => {}
                 () = moved => {}
+                Ok(()) = broken_paths.changed() => {}
             }
         }
     };

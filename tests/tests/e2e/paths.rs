@@ -142,7 +142,8 @@ fn networks_follow_a_path_that_drops_large_packets_without_icmp() {
     let cluster = cluster(2, 1, &[]);
     // The rule must see single packets, as on a wire.
     on_host(&cluster, "node1", &["ip", "link", "set", "eth0", "gso_max_segs", "1"]).unwrap();
-    nft(&cluster, "node2", &format!("table inet wall {{ chain in {{ {INPUT}; udp length > 1380 drop; }}; }}"));
+    let large = "iifname eth0 meta length > 1400 drop";
+    nft(&cluster, "node2", &format!("table inet wall {{ chain in {{ {INPUT}; {large}; }}; }}"));
     deploy(&cluster, "shop", "");
     let mtu =
         || cluster.stack_ok(&["exec", "shop/idle", "cat", "/sys/class/net/eth0/mtu"]).trim().parse::<u32>().unwrap();
