@@ -263,6 +263,10 @@ impl Session {
             let request = RegisterRequest { node, address, description, life: incarnation };
             let registered: Result<RegisterResponse, _> =
                 self.leader.call(routes::NODE_REGISTER, None::<&()>, Some(&request), CALL_TIMEOUT).await;
+            if registered.is_err() {
+                // No heartbeat would tell, because they start after a registration.
+                self.has_leader.send_if_modified(std::mem::take);
+            }
             match registered {
                 Ok(response) => {
                     backoff.reset();

@@ -597,6 +597,10 @@ fn a_leader_without_a_quorum_fails_its_health_url_if_it_reaches_no_task() {
             health.contains(expected).then_some(()).ok_or(health)
         });
     };
+    cluster.wait("the route", || {
+        let status = curl(&cluster, leader, &["-o/dev/null", "-w%{http_code}", "http://shop.test/"]);
+        (status == "200").then_some(()).ok_or(status)
+    });
     answers("ok");
     cluster.dev(&["kill", third, "--daemon"]);
     cluster.dev(&["kill", holder]);
