@@ -195,6 +195,8 @@ fn a_host_behind_nat_stays_up_while_its_daemon_restarts_or_other_controllers_rea
 
     on_host(&cluster, "node4", &["nft", "delete table inet wall"]).unwrap();
     wait_for_heartbeats();
+    // The first one may be the last of a connection that the host has given up.
+    std::thread::sleep(OUTAGE);
     cluster.dev(&["kill", "node4"]);
     let killed = now();
     assert!(wait_until_down(&cluster, "node4").saturating_sub(killed) < 15_000, "a dead host counts as slow");

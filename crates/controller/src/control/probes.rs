@@ -39,10 +39,8 @@ impl Control {
     pub(crate) fn note_socket(&self, node: NodeId, socket: &Weak<OwnedFd>) {
         let mut sockets = self.inner.sockets.lock();
         let known = sockets.entry(node).or_default();
-        if !known.iter().any(|other| other.ptr_eq(socket)) {
-            known.retain(|other| other.strong_count() > 0);
-            known.push(socket.clone());
-        }
+        known.retain(|other| other.strong_count() > 0 && !other.ptr_eq(socket));
+        known.push(socket.clone());
     }
 
     /// Whether the kernel of a node answers the leader or a witness.
