@@ -22,8 +22,9 @@ const CHECKS: usize = 4;
 pub async fn run(session: &Session, encrypted: bool, verify: bool) -> Result<(), Failure> {
     let client = session.client()?;
     let nodes: Vec<NodeView> = client.invoke(routes::NODES, &[], QUICK).await?;
-    let behind_nat: Vec<_> =
+    let mut behind_nat: Vec<_> =
         nodes.into_iter().filter(|node| node.description.behind_nat).map(|node| node.name).collect();
+    behind_nat.sort();
     if verify && !encrypted && !behind_nat.is_empty() {
         let message = format!(
             "nothing was changed, because only encrypted networks reach hosts behind NAT: {}",
