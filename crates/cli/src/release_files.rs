@@ -125,7 +125,7 @@ mod tests {
         let path = directory.join(format!("stack-{machine}.tar.gz"));
         let packed = flate2::write::GzEncoder::new(File::create(&path).unwrap(), flate2::Compression::fast());
         let (mut archive, mut header) = (tar::Builder::new(packed), tar::Header::new_gnu());
-        let program = [&b"\x7fELF"[..], &[0; 14], &[machine, 0]].concat();
+        let program = [&b"\x7fELF"[..], &[0; 14], &[machine], &[0; 45]].concat();
         for name in names {
             header.set_size(program.len() as u64);
             archive.append_data(&mut header, format!("stack-0.4.0/bin/{name}"), &program[..]).unwrap();
