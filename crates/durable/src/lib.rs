@@ -101,6 +101,12 @@ impl Replacement {
         &self.file
     }
 
+    /// The temporary file, for a library that opens it by name.
+    #[must_use]
+    pub fn path(&self) -> &Path {
+        &self.temporary.path
+    }
+
     /// Replaces the target without any fsync.
     pub fn rename(mut self) -> io::Result<File> {
         fs::rename(&self.temporary.path, &self.target)?;

@@ -13,6 +13,7 @@ use redb::{
 use serde::{Deserialize, Serialize};
 
 use crate::content::{Deferred, ImageLinks};
+use stack_durable::Replacement;
 use stack_oci::Digest;
 
 /// Manifest digest -> `Record` as JSON.
@@ -47,6 +48,13 @@ impl RecordError {
 
 fn failed<E: Into<redb::Error>>(action: &'static str) -> impl FnOnce(E) -> RecordError {
     move |error| RecordError::Database { action, source: Box::new(error.into()) }
+}
+
+/// Creates an empty database atomically. redb writes its magic number last, and rejects a file that a crash has left without it.
+fn create(path: &Path) -> Result<(), RecordError> {
+    let replacement = Replacement::new(path, stack_durable::PRIVATE).map_err(failed("create"))?;
+    drop(Database::create(replacement.path()).map_err(failed("create"))?);
+    replacement.commit().map_err(failed("create"))
 }
 
 /// Where an image came from.
@@ -206,6 +214,9 @@ impl RecordStore {
     /// # Errors
     /// Fails if the file cannot be created, is corrupt, or is open in another process.
     pub fn open(path: &Path, deferred: Arc<Deferred>) -> Result<Self, RecordError> {
+        if !path.try_exists().map_err(failed("open"))? {
+            create(path)?;
+        }
         let database = Database::create(path).map_err(failed("open"))?;
         let transaction = database.begin_write().map_err(failed("open"))?;
         transaction.open_table(IMAGES).map_err(failed("open"))?;

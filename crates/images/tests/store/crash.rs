@@ -97,6 +97,21 @@ async fn killed_pull_can_be_retried() {
     assert!(killed >= 2, "only {killed} of 8 were killed in time to prove anything");
 }
 
+#[test]
+fn a_store_opens_after_a_kill_during_its_creation() {
+    for _ in 0..20 {
+        let root = tempfile::tempdir().unwrap();
+        let mut child = start_child(root.path(), "127.0.0.1:1/app");
+        let has_content = |entry: std::fs::DirEntry| entry.metadata().is_ok_and(|file| file.len() > 0);
+        // Spins, because the creation takes about a millisecond.
+        while !std::fs::read_dir(root.path()).unwrap().flatten().any(has_content) {
+            assert_eq!(child.0.try_wait().unwrap(), None);
+        }
+        drop(child);
+        assert!(store(root.path()).list().unwrap().is_empty());
+    }
+}
+
 fn check(store: &stack_images::ImageStore, image: &stack_images::Image, layers: &[Vec<u8>]) {
     store.mount_layers(&image.layers).unwrap();
     assert_eq!(image.layers.len(), layers.len());
