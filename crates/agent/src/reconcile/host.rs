@@ -144,4 +144,9 @@ pub trait Host: Send + Sync + 'static {
 
     /// Reconciles all of the host's networks with the given state. Idempotent.
     fn apply_networks(&self, networks: &HostNetworks) -> impl Future<Output = Result<(), StepFailure>> + Send;
+
+    /// Completes when the networks must be applied again, although their desired state is the same. Cancel safe.
+    fn networks_outdated(&self) -> impl Future<Output = ()> + Send {
+        std::future::pending()
+    }
 }

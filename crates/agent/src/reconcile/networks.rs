@@ -281,6 +281,7 @@ impl Networks {
             tokio::select! {
                 () = stop.cancelled() => return,
                 changed = desired.changed() => if changed.is_err() { return },
+                () = host.networks_outdated() => {}
                 () = tokio::time::sleep_until(next_pass) => {}
             }
         }

@@ -494,6 +494,10 @@ impl Host for EngineHost {
         tunnels.map_err(|error| StepFailure::retryable(&error))
     }
 
+    async fn networks_outdated(&self) {
+        self.peers.outdated().await;
+    }
+
     async fn execute(&self, step: &Step) -> Result<(), StepFailure> {
         match step {
             Step::Pull { assigned, credentials, .. } => {

@@ -10,7 +10,7 @@ mod upkeep;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use axum::body::{Body, Bytes};
 use axum::extract::{Query, State};
@@ -24,6 +24,7 @@ use stack_api::examination::{Finding, Verdict};
 use stack_model::{NetworkHost, NodeId};
 use stack_network::encryption::{Peer, PublicKey, Slot, Tunnels};
 use stack_routing::post;
+use tokio::sync::Notify;
 use tokio_util::io::StreamReader;
 
 use self::choice::{Reason, Transport};
@@ -61,6 +62,8 @@ struct Inner {
     tunnels: Tunnels,
     connections: Option<Connections>,
     known: Mutex<Known>,
+    /// Packets are lost while only one of two hosts relays, so neither waits for its next periodic update.
+    outdated: Notify,
 }
 
 #[derive(Default)]
@@ -70,10 +73,18 @@ struct Known {
     own_keys: Vec<(Slot, PublicKey)>,
     private: PrivatePaths,
     public: PublicPaths,
-    /// Each request for a relay holds a reference while it lasts.
-    relay_requests: BTreeMap<NodeId, Arc<()>>,
+    relay_requests: BTreeMap<NodeId, Weak<RelayRequest>>,
     /// By the port of the peer's key.
     forwarders: BTreeMap<(NodeId, u16), Forwarder>,
+}
+
+/// Shared by the connections with which one peer asks for a relay.
+struct RelayRequest(Peers);
+
+impl Drop for RelayRequest {
+    fn drop(&mut self) {
+        self.0.0.outdated.notify_one();
+    }
 }
 
 /// The daemon of a host behind NAT. The relay uses neither its address nor its port.
@@ -90,7 +101,7 @@ impl Peers {
     /// Without `connections`, only advertised addresses are used.
     #[must_use]
     pub fn new(own: NodeId, tunnels: Tunnels, connections: Option<Connections>) -> Self {
-        Self(Arc::new(Inner { own, tunnels, connections, known: Mutex::default() }))
+        Self(Arc::new(Inner { own, tunnels, connections, known: Mutex::default(), outdated: Notify::new() }))
     }
 
     pub fn tunnels(&self) -> &Tunnels {
@@ -109,7 +120,7 @@ impl Peers {
         known.own_keys = networks.keys.iter().map(|key| (key.slot, key.private_key.public())).collect();
         known.is_behind_nat = is_behind_nat;
         known.hosts.clear();
-        known.relay_requests.retain(|_, requests| Arc::strong_count(requests) > 1);
+        known.relay_requests.retain(|_, requests| requests.strong_count() > 0);
         let (mut peers, mut forwarders) = (BTreeSet::new(), std::mem::take(&mut known.forwarders));
         for (node, host) in hosts {
             // Two hosts that only followed each other would never return to UDP.
@@ -145,6 +156,21 @@ impl Peers {
             known.hosts.insert(node, (host, transport));
         }
         peers
+    }
+
+    /// Completes when [`Self::update`] would choose another transport.
+    pub(crate) async fn outdated(&self) {
+        self.0.outdated.notified().await;
+    }
+
+    fn request_relay(&self, node: NodeId) -> Arc<RelayRequest> {
+        let requests = &mut self.0.known.lock().relay_requests;
+        requests.get(&node).and_then(Weak::upgrade).unwrap_or_else(|| {
+            let request = Arc::new(RelayRequest(self.clone()));
+            requests.insert(node, Arc::downgrade(&request));
+            self.0.outdated.notify_one();
+            request
+        })
     }
 
     fn forward(&self, host: (NodeId, SocketAddr), port: u16, requests_relay: bool) -> Option<Forwarder> {
@@ -226,7 +252,7 @@ async fn receive(
         return Err(Rejection::new(ErrorCode::BadRequest, format!("{port} is not a port of this host's tunnels")));
     }
     let frames = StreamReader::new(body.into_data_stream().map_err(io::Error::other));
-    let request = relay.then(|| Arc::clone(peers.0.known.lock().relay_requests.entry(node).or_default()));
+    let request = relay.then(|| peers.request_relay(node));
     let socket_of =
         move |source| peers.0.known.lock().forwarders.get(&(node, source)).map(|known| Arc::clone(&known.socket));
     let received = async move {

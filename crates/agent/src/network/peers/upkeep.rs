@@ -89,6 +89,7 @@ impl Peers {
                 let passes = self.ping(connections, daemon).await;
                 if self.0.known.lock().public.record(daemon.0, passes, Instant::now()) {
                     tracing::info!(node = %daemon.0, passes, "UDP to a peer's tunnel has stopped or started to pass");
+                    self.0.outdated.notify_one();
                 }
             };
             join_all(self.due_public_paths().into_iter().map(test)).await;
