@@ -408,7 +408,17 @@ pub struct ImageQuery {
 pub struct EncryptionRequest {
     /// Whether overlay networks are encrypted by default.
     pub encrypted: bool,
-    /// Networks outside of stack files to decrypt as well. Otherwise they stay encrypted.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub decrypt: BTreeSet<String>,
+    /// Whether the leader undoes it if hosts lose each other within three minutes, unless it is confirmed before.
+    #[serde(default)]
+    pub tentative: bool,
+}
+
+/// `POST /v1/cluster/encryption/end`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct EndConversionRequest {
+    /// As in the request that began it. A conversion in the other direction stays pending.
+    pub encrypted: bool,
+    /// False confirms it.
+    pub undo: bool,
 }

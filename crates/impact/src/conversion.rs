@@ -4,16 +4,30 @@ use std::collections::BTreeSet;
 
 use stack_model::node::PROTOCOL_0_4;
 use stack_planner::networks::encryption::{is_encrypted, unable};
-use stack_planner::{Network, State};
+use stack_planner::{Command, Network, State};
 
 /// The networks that differ from the requested setting: those to convert, and those that stay as they are.
 #[must_use]
-pub fn select(state: &State, encrypted: bool, decrypt: &BTreeSet<String>) -> (BTreeSet<String>, BTreeSet<String>) {
+pub fn select(state: &State, encrypted: bool) -> (BTreeSet<String>, BTreeSet<String>) {
     let differing = state.networks.iter().filter(|(_, network)| is_encrypted(network) != encrypted);
     // The record of a network outside of stack files does not say whether its user asked for encryption.
-    differing.map(|(name, _)| name.clone()).partition(|name| {
-        follows_default(state, name, &state.networks[name]).unwrap_or(encrypted || decrypt.contains(name))
-    })
+    differing
+        .map(|(name, _)| name.clone())
+        .partition(|name| follows_default(state, name, &state.networks[name]).unwrap_or(encrypted))
+}
+
+/// Undoes the pending conversion to `encrypted`, also for the networks that have been created with its default.
+#[must_use]
+pub fn undo(state: &State, encrypted: bool) -> Command {
+    let is_affected = |(name, network): &(&String, &Network)| {
+        state.conversion.as_ref().is_some_and(|pending| match follows_default(state, name, network) {
+            Some(true) if pending.previous_default != encrypted => true,
+            Some(true) | None => pending.networks.contains(*name),
+            Some(false) => false,
+        })
+    };
+    let networks = state.networks.iter().filter(is_affected).map(|(name, _)| name.clone());
+    Command::EndConversion { encrypted, undo: Some(networks.collect()) }
 }
 
 /// `None` if no stack file describes the network.

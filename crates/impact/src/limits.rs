@@ -86,6 +86,7 @@ pub fn check(state: &State, command: &Command) -> Result<(), Rejected> {
         | Command::Initialize { .. }
         | Command::RotateToken { .. }
         | Command::SetEncryption { .. }
+        | Command::EndConversion { .. }
         | Command::ChangeUpgrade { .. }
         | Command::RemoveStack { .. }
         | Command::Rollout { .. }

@@ -3,6 +3,7 @@
 //! The fields of a step are caches and timers, which begin anew with each leader.
 
 pub mod backups;
+pub mod conversion;
 pub mod images;
 pub mod liveness;
 pub mod upgrade;

@@ -8,6 +8,7 @@ pub mod assignment;
 pub mod audit;
 pub mod capacity;
 pub mod constraint;
+pub mod conversion;
 pub mod event;
 pub mod files;
 pub mod format;

@@ -252,8 +252,12 @@ fn execute(state: &mut State, entry: Entry, command: Command) -> Result<Applied,
             networks::put_standalone(state, &name, spec)?;
             Ok(changed(state))
         }
-        Command::SetEncryption { encrypted, networks } => {
-            networks::encryption::set(state, encrypted, &networks);
+        Command::SetEncryption { encrypted, networks, tentative } => {
+            networks::encryption::begin(state, encrypted, networks, tentative);
+            Ok(changed(state))
+        }
+        Command::EndConversion { encrypted, undo } => {
+            networks::encryption::end(state, encrypted, undo);
             Ok(changed(state))
         }
         Command::RemoveNetwork { name } => {

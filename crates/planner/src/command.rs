@@ -75,7 +75,14 @@ pub enum Command {
     /// Replaces a join token. Hosts that joined with the old one remain members.
     RotateToken { role: NodeRole, token: Secret },
     /// Sets whether networks are encrypted by default, and converts these while their tasks run.
-    SetEncryption { encrypted: bool, networks: BTreeSet<String> },
+    SetEncryption {
+        encrypted: bool,
+        networks: BTreeSet<String>,
+        #[serde(default)]
+        tentative: bool,
+    },
+    /// Ends a tentative `SetEncryption` to `encrypted`, if one is pending. `undo` has the networks that return with the default.
+    EndConversion { encrypted: bool, undo: Option<BTreeSet<String>> },
     /// Deploys a stack, creating it or replacing it entirely.
     PutStack {
         /// Every image must have a digest.
@@ -325,6 +332,7 @@ impl Command {
             Self::Initialize { .. } => "initialize",
             Self::RotateToken { .. } => "rotate_token",
             Self::SetEncryption { .. } => "set_encryption",
+            Self::EndConversion { .. } => "end_conversion",
             Self::PutStack { .. } => "put_stack",
             Self::EditStack { .. } => "edit_stack",
             Self::Release { .. } => "release",

@@ -67,7 +67,8 @@ impl Command {
             Self::Rollout { stack: _, action: _, release: _, target } => {
                 needs(if target.is_some() { PROTOCOL_0_4 } else { PROTOCOL_0_3 }, "controlling rollouts")
             }
-            Self::SetEncryption { encrypted: _, networks: _ } => needs(PROTOCOL_0_4, "converting networks"),
+            Self::SetEncryption { encrypted: _, networks: _, tentative: _ }
+            | Self::EndConversion { encrypted: _, undo: _ } => needs(PROTOCOL_0_4, "converting networks"),
             Self::ChangeUpgrade { change: _ } => needs(PROTOCOL_0_4, "upgrades by one command"),
             Self::SetLock { stack: _, reason: _ } => needs(PROTOCOL_0_3, "locking stacks"),
             Self::Rebalance { moves: _, node_timeout: _ } => REBALANCING,

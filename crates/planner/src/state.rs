@@ -100,6 +100,7 @@ pub struct State {
     pub audit: AuditLog,
     pub alerts: Arc<Alerts>,
     pub upgrade: Option<Arc<stack_model::upgrade::Upgrade>>,
+    pub conversion: Option<stack_model::conversion::Conversion>,
     /// The highest VNI of any removed network, so that it is not reused soon.
     pub last_vni: u32,
     /// The hosts that keep addresses in quarantine, each with the revision that it must acknowledge.

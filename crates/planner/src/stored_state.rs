@@ -96,6 +96,8 @@ pub(crate) struct StoredState {
     alerts: Arc<Alerts>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     upgrade: Option<Arc<stack_model::upgrade::Upgrade>>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    conversion: Option<stack_model::conversion::Conversion>,
     #[serde(default)]
     last_vni: u32,
     #[serde(default, skip_serializing_if = "OrdMap::is_empty")]
@@ -150,6 +152,7 @@ impl TryFrom<StoredState> for State {
             audit: stored.audit,
             alerts: stored.alerts,
             upgrade: stored.upgrade,
+            conversion: stored.conversion,
             last_vni: stored.last_vni,
             stale_hosts: stored.stale_hosts,
             retired_networks: stored.retired_networks,
@@ -210,6 +213,7 @@ impl From<State> for StoredState {
             audit: state.audit,
             alerts: state.alerts,
             upgrade: state.upgrade,
+            conversion: state.conversion,
             last_vni: state.last_vni,
             stale_hosts: state.stale_hosts,
             retired_networks: state.retired_networks,

@@ -361,10 +361,41 @@ fn networks_are_converted_under_running_tasks_unless_a_firewall_drops_the_tunnel
     cluster.stack_ok(&["deploy", &path]);
     assert_eq!((is_plain(), encrypted()), (false, [true, true]));
 
+    nft("table inet wall { chain in { type filter hook input priority 0; iifname eth0 udp dport 4792 drop; }; }");
+    let blocked = cluster.stack(&["cluster", "encrypt-networks", "--off"]);
+    assert!(blocked.status.code() == Some(1) && text(&blocked).contains("without encryption"), "{}", text(&blocked));
+    assert_eq!((is_plain(), encrypted()), (false, [true, true]));
+    nft("delete table inet wall");
+
     let back = text(&cluster.stack(&["cluster", "encrypt-networks", "--off"]));
     assert!(back.contains("network outside has a setting of its own"), "{back}");
     assert_eq!((is_plain(), encrypted()), (true, [false, true]));
     let pids = |tasks: &[Value]| BTreeSet::from_iter(tasks.iter().map(pid));
     assert_eq!(pids(&cluster.wait_ready("vault/web", 2)), pids(&servers));
+    cluster.down();
+}
+
+#[test]
+fn the_leader_undoes_the_failed_conversion_of_a_lost_client() {
+    let cluster = crate::unencrypted(cluster(2, 1, &[]));
+    cluster.stack_ok(&["deploy", &cluster.file("vault.yml", &file(false).replace(", x-stack-encrypted: false", ""))]);
+    let clients = cluster.wait_ready("vault/client", 2);
+    let all =
+        cluster.wait("the tasks", || addresses(&clients[0], "tasks.web").ok().filter(|all| all.len() == 4).ok_or(()));
+    let wall = "table inet wall { chain in { type filter hook input priority 0; iifname \"stackw*\" drop; }; }";
+    on_host(&cluster, "node2", &["nft", wall]).unwrap();
+    let wait_for = |name: &str, encrypted: bool| {
+        cluster.wait(name, || {
+            (inspected(&cluster, &["network", "inspect", name])["encrypted"] == encrypted).then_some(()).ok_or(())
+        });
+    };
+
+    let mut client = cluster.command(&["cluster", "encrypt-networks"]).spawn().unwrap();
+    wait_for("vault_inner", true);
+    client.kill().unwrap();
+    client.wait().unwrap();
+    wait_for("vault_inner", false);
+    cluster.stack_ok(&["cluster", "encrypt-networks", "--off"]);
+    all_ask(&cluster, &clients, &all);
     cluster.down();
 }

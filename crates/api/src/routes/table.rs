@@ -20,10 +20,10 @@ use crate::alerts::{AlertsView, ReceiverView, ResourceReport, SilenceRequest, St
 use crate::backups::{BackupTargetRequest, RestoredImagesView, StoredBackupView, VerifiedBackupView};
 use crate::bodies::{
     AuthorizeRequest, CertificateRequest, CertificateResponse, CheckImagesRequest, CreateFileRequest,
-    CreateImageTokenRequest, DeployRequest, EncryptionRequest, ImageQuery, ImportQuery, InitRequest,
-    JoinClusterRequest, JoinProbeRequest, JoinProbeResponse, JoinRequest, JoinResponse, LogQuery, PruneImagesRequest,
-    PullRequest, PutNetworkRequest, RemoveNodeQuery, RestartRequest, ScaleRequest, SetRegistryRequest, SetTrustRequest,
-    StackQuery, StatusQuery, TaskQuery, UpdateNodeRequest,
+    CreateImageTokenRequest, DeployRequest, EncryptionRequest, EndConversionRequest, ImageQuery, ImportQuery,
+    InitRequest, JoinClusterRequest, JoinProbeRequest, JoinProbeResponse, JoinRequest, JoinResponse, LogQuery,
+    PruneImagesRequest, PullRequest, PutNetworkRequest, RemoveNodeQuery, RestartRequest, ScaleRequest,
+    SetRegistryRequest, SetTrustRequest, StackQuery, StatusQuery, TaskQuery, UpdateNodeRequest,
 };
 use crate::builds::{
     AgentAnswer, BuildCacheView, BuildContextView, BuildFilesView, BuildImageRequest, BuildLine, KeptImageView,
@@ -212,6 +212,7 @@ routes! {
         RESTORE_IMAGES = "PUT" "/v1/cluster/backup/images" Admin (Binary) => RestoredImagesView, "Store the image blobs from a cluster backup";
         CONFIRM_UPGRADE = "POST" "/v1/cluster/confirm-upgrade" Admin none => [ConfirmedView], "Remove the pre-upgrade state backups on all hosts";
         SET_ENCRYPTION = "PUT" "/v1/cluster/encryption" Admin EncryptionRequest => EncryptionView, "Set whether overlay networks are encrypted, and convert them";
+        END_CONVERSION = "POST" "/v1/cluster/encryption/end" Admin EndConversionRequest => Written, "Confirm or undo a tentative conversion of networks, if one is pending";
         TOKENS = "GET" "/v1/cluster/tokens" Admin none => TokensView, "Get the join tokens";
         ROTATE_TOKEN = "POST" "/v1/cluster/tokens/{role}/rotate" Admin none => TokensView, "Replace a join token";
         STACKS = "GET" "/v1/stacks" View none => [StackView], "List stacks";

@@ -134,7 +134,7 @@ pub enum ClusterCommand {
         /// Turn encryption off instead. Networks outside of stack files keep it
         #[arg(long)]
         off: bool,
-        /// Do not check that hosts reach each other before and after
+        /// Do not check that hosts reach each other, and never undo the conversion
         #[arg(long)]
         no_verify: bool,
     },

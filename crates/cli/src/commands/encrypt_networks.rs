@@ -1,11 +1,11 @@
-//! `stack cluster encrypt-networks`. A firewall may admit plain traffic and drop that of tunnels, so the command checks its result.
+//! `stack cluster encrypt-networks`. A firewall may admit only plain traffic or only that of tunnels, so the command checks its result.
+//! The leader ends a conversion that a lost client has left pending.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
-use stack_api::bodies::EncryptionRequest;
+use stack_api::bodies::{EncryptionRequest, EndConversionRequest};
 use stack_api::examination::{ExaminationView, Verdict};
-use stack_api::views::{Convergence, EncryptionView, NetworkView, NodeView};
+use stack_api::views::{Convergence, EncryptionView, NetworkView, NodeView, Written};
 use stack_api::{Client, routes};
 use stack_model::Readiness;
 
@@ -34,29 +34,21 @@ pub async fn run(session: &Session, encrypted: bool, verify: bool) -> Result<(),
             Failure::new(ExitCode::Failed, message).with_hint("remove these hosts first. `--no-verify` cuts them off")
         );
     }
-    let verify = verify && encrypted;
-    // The paths to hosts behind NAT can only work afterwards.
-    if verify
-        && behind_nat.is_empty()
-        && let Some(failure) = broken_path(&client).await?
-    {
+    // A broken path is no obstacle, because the conversion may be its remedy.
+    if verify && let Some(failure) = failed_check(&client, &["node"]).await? {
         return Err(Failure::new(ExitCode::Failed, format!("nothing was changed, because {}", failure.message))
-            .with_hint("see `stack doctor`. `--no-verify` skips the checks, and `--off` turns encryption off"));
+            .with_hint("see `stack doctor`. `--no-verify` skips the checks"));
     }
     output::note("packets between two hosts are lost until both have converted; TCP sends them again");
-    let EncryptionView { converted, kept } = set(&client, encrypted, BTreeSet::new()).await?;
-    let mut outcome = wait_for_hosts(&client).await;
-    if verify && outcome.is_ok() {
-        outcome = wait_for_paths(&client).await;
-    }
-    if let Err(mut failure) = outcome {
-        if verify && !converted.is_empty() {
-            output::warning("turning encryption off again");
-            set(&client, false, converted.into_iter().collect()).await?;
-            wait_for_hosts(&client).await?;
-            (failure.code, failure.message) = (ExitCode::Failed, format!("with encryption, {}", failure.message));
-        }
-        return Err(failure);
+    let request = EncryptionRequest { encrypted, tentative: verify };
+    let EncryptionView { converted, kept } =
+        client.call(routes::SET_ENCRYPTION, &[], None::<&()>, Some(&request), QUICK).await?;
+    let outcome = wait_for_hosts(&client).await;
+    if verify {
+        let outcome = if outcome.is_ok() { wait_for_paths(&client, encrypted, &converted).await } else { outcome };
+        end(&client, encrypted, &converted, outcome).await?;
+    } else {
+        outcome?;
     }
     let [now, other] = if encrypted { ["encrypted", "unencrypted"] } else { ["unencrypted", "encrypted"] };
     converted.iter().for_each(|name| output::progress(&format!("network {name} is {now}")));
@@ -70,9 +62,34 @@ pub async fn run(session: &Session, encrypted: bool, verify: bool) -> Result<(),
     Ok(())
 }
 
-async fn set(client: &Client, encrypted: bool, decrypt: BTreeSet<String>) -> Result<EncryptionView, Failure> {
-    let request = EncryptionRequest { encrypted, decrypt };
-    Ok(client.call(routes::SET_ENCRYPTION, &[], None::<&()>, Some(&request), QUICK).await?)
+/// Confirms or undoes the conversion.
+async fn end(
+    client: &Client,
+    encrypted: bool,
+    converted: &[String],
+    checks: Result<(), Failure>,
+) -> Result<(), Failure> {
+    let undo = checks.is_err() && !converted.is_empty();
+    if undo {
+        output::warning(if encrypted { "turning encryption off again" } else { "turning encryption on again" });
+    }
+    let request = EndConversionRequest { encrypted, undo };
+    let _: Written = client.call(routes::END_CONVERSION, &[], None::<&()>, Some(&request), QUICK).await?;
+    // The leader or another client may have ended it first, either way.
+    if !is_undone(client, encrypted, converted).await? {
+        if undo {
+            output::warning("the conversion had been confirmed, and stays");
+        }
+        return checks;
+    }
+    wait_for_hosts(client).await?;
+    let mut failure = checks.err().unwrap_or_else(|| {
+        Failure::new(ExitCode::Failed, "hosts lost each other, or another client has undone the conversion")
+    });
+    let with = if encrypted { "with" } else { "without" };
+    (failure.code, failure.message) = (ExitCode::Failed, format!("{with} encryption, {}", failure.message));
+    output::note("the networks are as before. `--no-verify` converts them without the checks");
+    Err(failure)
 }
 
 async fn down_nodes(client: &Client) -> Result<Vec<String>, Failure> {
@@ -116,23 +133,36 @@ async fn lagging_host(client: &Client, name: &str) -> Result<Option<String>, Fai
     }))
 }
 
-async fn wait_for_paths(client: &Client) -> Result<(), Failure> {
-    for _ in 1..CHECKS {
-        if let Ok(None) = broken_path(client).await {
-            return Ok(());
+/// Ends early if the leader undoes the conversion, after which a check would pass.
+async fn wait_for_paths(client: &Client, encrypted: bool, converted: &[String]) -> Result<(), Failure> {
+    let mut outcome = Ok(());
+    for _ in 0..CHECKS {
+        let checked =
+            failed_check(client, &["containers", "node"]).await.and_then(|failure| failure.map_or(Ok(()), Err));
+        if is_undone(client, encrypted, converted).await.unwrap_or(false) {
+            return outcome.and(checked);
+        }
+        outcome = checked;
+        if outcome.is_ok() {
+            break;
         }
     }
-    broken_path(client).await?.map_or(Ok(()), Err)
+    outcome
 }
 
-/// A host that is up, and is not known to reach the others on the networks of containers.
-async fn broken_path(client: &Client) -> Result<Option<Failure>, Failure> {
+async fn is_undone(client: &Client, encrypted: bool, converted: &[String]) -> Result<bool, Failure> {
+    let networks: Vec<NetworkView> = client.invoke(routes::NETWORKS, &[], QUICK).await?;
+    Ok(networks.iter().any(|network| converted.contains(&network.name) && network.encrypted != encrypted))
+}
+
+/// A failure that `stack doctor` finds on a host that is up: `node` if it does not respond, `containers` if it cannot reach the others.
+async fn failed_check(client: &Client, subjects: &[&str]) -> Result<Option<Failure>, Failure> {
     output::status("checking the connections between hosts");
     let view: ExaminationView = client.invoke(routes::DOCTOR, &[], doctor::TIMEOUT).await?;
     let down = down_nodes(client).await?;
     Ok(view.nodes.into_iter().filter(|node| !down.contains(&node.name)).find_map(|node| {
         let mut failed = node.findings.into_iter().filter(|finding| finding.verdict == Verdict::Failure);
-        let finding = failed.find(|finding| ["containers", "node"].contains(&finding.subject.as_str()))?;
+        let finding = failed.find(|finding| subjects.contains(&finding.subject.as_str()))?;
         let failure = Failure::new(ExitCode::Failed, format!("{} fails a check: {}", node.name, finding.text));
         Some(finding.remedy.into_iter().fold(failure, Failure::with_hint))
     }))

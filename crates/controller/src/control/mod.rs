@@ -275,6 +275,7 @@ fn steps() -> Vec<NamedStep> {
         NamedStep::new("standby-copies", |_| standby::Standbys::default()),
         NamedStep::new("backups", |_| backups::Backups::default()),
         NamedStep::new("upgrade", |_| upgrade::Upgrades::default()),
+        NamedStep::new("network-conversion", |_| Proposing(stack_leader::conversion::Watchdog::default())),
         NamedStep::new("certificates", |_| certificates::Certificates::default()),
         NamedStep::new("route-probes", |_| proxies::RouteProbes::default()),
         NamedStep::new("alert-rules", alerts::Evaluation::new),

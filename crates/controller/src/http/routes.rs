@@ -201,6 +201,7 @@ fn networks_and_volumes() -> Vec<Endpoint<()>> {
         json!(NETWORKS => networks::list),
         json!(NETWORK => networks::inspect, Named(name)),
         json!(SET_ENCRYPTION => networks::set_encryption, Body(body)),
+        json!(END_CONVERSION => networks::end_conversion, Body(body)),
         json!(PUT_NETWORK => networks::put, Named(name), Body(body)),
         json!(REMOVE_NETWORK => networks::remove, Named(name)),
         json!(VOLUMES => volumes::list, Query(query)),

@@ -204,6 +204,7 @@ pub(super) fn authorize_command(actor: &Actor, command: &Command) -> Result<(), 
     let is_permitted = match command {
         Command::RotateToken { .. }
         | Command::SetEncryption { .. }
+        | Command::EndConversion { .. }
         | Command::PutStack { .. }
         | Command::EditStack { .. }
         | Command::Release { .. }

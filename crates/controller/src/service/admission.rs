@@ -89,6 +89,7 @@ pub(super) fn check(state: &State, command: &Command, now: Timestamp) -> Result<
         | Command::RotateToken { .. }
         | Command::Audit { .. }
         | Command::ChangeAlerts { .. }
+        | Command::EndConversion { .. }
         | Command::ChangeUpgrade { .. }
         | Command::Rollout { .. }
         | Command::RunJob { .. }

@@ -42,6 +42,7 @@ pub(super) fn check(state: &State, command: &Command) -> Result<(), Failure> {
         Command::Initialize { .. }
         | Command::RotateToken { .. }
         | Command::SetEncryption { .. }
+        | Command::EndConversion { .. }
         | Command::ChangeUpgrade { .. }
         | Command::PutStack { .. }
         | Command::Rollout { .. }

@@ -1,10 +1,10 @@
 //! Overlay networks: list, members, creation and removal.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::future::join_all;
-use stack_api::bodies::{EncryptionRequest, PutNetworkRequest};
+use stack_api::bodies::{EncryptionRequest, EndConversionRequest, PutNetworkRequest};
 use stack_api::views::{
     Convergence, EncryptionView, HostNetworksView, NetworkGuestView, NetworkHostView, NetworkServiceView,
     NetworkTaskView, NetworkView, Written,
@@ -77,18 +77,28 @@ pub async fn put(context: &Context, name: String, body: PutNetworkRequest) -> Re
 }
 
 pub async fn set_encryption(context: &Context, body: EncryptionRequest) -> Result<EncryptionView, Failure> {
-    let (encrypted, mut converted) = (body.encrypted, Vec::new());
-    let (mut networks, _) = conversion::select(&*context.read().await?, encrypted, &body.decrypt);
+    let (EncryptionRequest { encrypted, tentative }, state) = (body, context.read().await?);
+    let pending = state.conversion.iter().filter(|pending| pending.encrypted == encrypted);
+    let mut converted: BTreeSet<String> = pending.flat_map(|pending| pending.networks.clone()).collect();
+    let (mut networks, _) = conversion::select(&state, encrypted);
     loop {
         converted.extend(networks.iter().cloned());
-        context.propose(Command::SetEncryption { encrypted, networks }).await?;
+        context.propose(Command::SetEncryption { encrypted, networks, tentative }).await?;
         // A deploy may have created a network with the previous default meanwhile.
-        let (late, kept) = conversion::select(&*context.read().await?, encrypted, &body.decrypt);
-        if late.iter().all(|name| converted.contains(name)) {
-            return Ok(EncryptionView { converted, kept: kept.into_iter().collect() });
+        let (late, kept) = conversion::select(&*context.read().await?, encrypted);
+        if late.is_subset(&converted) {
+            return Ok(EncryptionView { converted: Vec::from_iter(converted), kept: Vec::from_iter(kept) });
         }
         networks = late;
     }
+}
+
+pub async fn end_conversion(context: &Context, body: EndConversionRequest) -> Result<Written, Failure> {
+    let command = match body {
+        EndConversionRequest { encrypted, undo: true } => conversion::undo(&*context.read().await?, encrypted),
+        EndConversionRequest { encrypted, undo: false } => Command::EndConversion { encrypted, undo: None },
+    };
+    context.write(command).await
 }
 
 pub async fn remove(context: &Context, name: String) -> Result<Written, Failure> {

@@ -300,6 +300,7 @@ impl Context {
             | Command::Initialize { .. }
             | Command::RotateToken { .. }
             | Command::SetEncryption { .. }
+            | Command::EndConversion { .. }
             | Command::ChangeUpgrade { .. }
             | Command::Rebalance { .. }
             | Command::AddNode { .. }

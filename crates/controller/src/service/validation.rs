@@ -66,6 +66,7 @@ pub(super) fn check(state: &State, command: &Command) -> Result<(), Failure> {
         | Command::Initialize { .. }
         | Command::RotateToken { .. }
         | Command::SetEncryption { .. }
+        | Command::EndConversion { .. }
         | Command::ChangeUpgrade { .. }
         | Command::Rollout { .. }
         | Command::RunJob { .. }

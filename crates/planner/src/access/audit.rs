@@ -134,6 +134,9 @@ fn describe(state: &State, command: &Command) -> (String, Vec<Object>) {
         Command::SetEncryption { encrypted, .. } => {
             ("cluster encrypt-networks", of_cluster(either(*encrypted, "on", "off")))
         }
+        Command::EndConversion { undo, .. } => {
+            ("cluster encrypt-networks", of_cluster(either(undo.is_some(), "undone", "confirmed")))
+        }
         Command::RemoveNetwork { name } => ("network rm", owned(ObjectKind::Network, name)),
         Command::ForgetVolume { name } => ("volume forget", owned(ObjectKind::Volume, name)),
         Command::ChangeVolume { name, change } => {

@@ -62,7 +62,7 @@ pub fn recover_without_controllers(state: &mut State, now: Timestamp, survivor: 
     }
     crate::alerts::skip_ids(state, now);
     // The hosts may have been upgraded further, or not at all.
-    state.upgrade = None;
+    (state.upgrade, state.conversion) = (None, None);
     if reconciles {
         let until = Some(state.time + if survivor.is_some() { RECONNECT } else { RETURN });
         let pending = state.nodes.keys().copied().collect();

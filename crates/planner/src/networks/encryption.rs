@@ -4,8 +4,10 @@
 //! new key, then withdraws the old key. Each step waits until all peers acknowledge the previous one, so every host
 //! always sends with a key that the receiver has.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use stack_model::conversion::Conversion;
 use stack_model::{Assignment, Node, NodeId, Readiness};
 
 use crate::networks::{Network, networks_of};
@@ -30,13 +32,27 @@ pub fn is_encrypted(network: &Network) -> bool {
 }
 
 /// Sets the default, and converts networks. They keep their addresses, so hosts only replace their VXLAN devices.
-pub(crate) fn set<'a>(state: &mut State, encrypted: bool, names: impl IntoIterator<Item = &'a String>) {
+fn set<'a>(state: &mut State, encrypted: bool, names: impl IntoIterator<Item = &'a String>) {
     state.identity.iter_mut().for_each(|identity| identity.encrypts_networks = encrypted);
     for name in names {
         if let Some(network) = state.networks.get_mut(name) {
             Arc::make_mut(&mut network.spec).encrypted = Some(encrypted);
         }
         super::settle_hosts(state, name);
+    }
+}
+
+pub(crate) fn begin(state: &mut State, encrypted: bool, networks: BTreeSet<String>, tentative: bool) {
+    let previous_default = state.identity.as_ref().is_some_and(|identity| identity.encrypts_networks);
+    set(state, encrypted, &networks);
+    let conversion = Conversion { revision: state.revision, encrypted, previous_default, networks };
+    state.conversion = Some(conversion.after(state.conversion.take())).filter(|_| tentative);
+}
+
+pub(crate) fn end(state: &mut State, encrypted: bool, undo: Option<BTreeSet<String>>) {
+    if let Some((ended, networks)) = state.conversion.take_if(|pending| pending.encrypted == encrypted).zip(undo) {
+        set(state, !encrypted, &networks);
+        set(state, ended.previous_default, []);
     }
 }
 

@@ -1,7 +1,5 @@
 //! Planner guarantees for encrypted networks, one example each.
 
-use std::collections::BTreeSet;
-
 use stack_impact::{conversion, network_document};
 use stack_model::spec::{NetworkAttachment, NetworkSpec};
 use stack_model::{NodeDescription, NodeEncryption, Readiness, StackSpec, TunnelKey};
@@ -183,13 +181,13 @@ fn a_conversion_keeps_tasks_and_explicit_settings_and_survives_a_restore() {
     cluster.must(Command::PutNetwork { name: "outside".to_owned(), spec: NetworkSpec::default() });
     cluster.settle_over_time();
     let select = |cluster: &Cluster, encrypted| {
-        let (converted, kept) = conversion::select(&cluster.state, encrypted, &BTreeSet::new());
+        let (converted, kept) = conversion::select(&cluster.state, encrypted);
         [converted, kept].map(|names| Vec::from_iter(names).join(" "))
     };
     assert_eq!(select(&cluster, true), ["blog_default outside", "plain_default"]);
     let (backup, tasks) = (cluster.state.clone(), cluster.active("blog/web"));
-    let networks = conversion::select(&cluster.state, true, &BTreeSet::new()).0;
-    cluster.must(Command::SetEncryption { encrypted: true, networks });
+    let networks = conversion::select(&cluster.state, true).0;
+    cluster.must(Command::SetEncryption { encrypted: true, networks, tentative: false });
     cluster.deploy(file.clone());
     cluster.settle_over_time();
     assert_eq!(cluster.active("blog/web"), tasks);
@@ -207,4 +205,30 @@ fn a_conversion_keeps_tasks_and_explicit_settings_and_survives_a_restore() {
     assert_eq!(conversion::obstacle(&cluster.state, true), None);
     describe(&mut cluster, 3, None);
     assert_eq!([true, false].map(|encrypted| conversion::obstacle(&cluster.state, encrypted).is_some()), [true, false]);
+}
+
+#[test]
+fn an_undo_covers_repeated_commands_and_new_stacks_and_follows_no_confirmation() {
+    let mut cluster = cluster();
+    cluster.deploy(stack("blog", [("web", service("web"))]));
+    cluster.must(Command::PutNetwork { name: "outside".to_owned(), spec: NetworkSpec::default() });
+    let convert = |cluster: &mut Cluster| {
+        let networks = conversion::select(&cluster.state, true).0;
+        cluster.must(Command::SetEncryption { encrypted: true, networks, tentative: true });
+    };
+    let plain = |cluster: &Cluster| Vec::from_iter(conversion::select(&cluster.state, true).0).join(" ");
+    convert(&mut cluster);
+    cluster.deploy(stack("late", [("web", service("web"))]));
+    convert(&mut cluster);
+    cluster.must(conversion::undo(&cluster.state, false));
+    assert_eq!(plain(&cluster), "");
+    cluster.must(conversion::undo(&cluster.state, true));
+    assert_eq!(plain(&cluster), "blog_default late_default outside");
+    assert!(!cluster.state.identity.as_ref().expect("a cluster").encrypts_networks);
+
+    convert(&mut cluster);
+    let late = conversion::undo(&cluster.state, true);
+    cluster.must(Command::EndConversion { encrypted: true, undo: None });
+    cluster.must(late);
+    assert_eq!(plain(&cluster), "");
 }
