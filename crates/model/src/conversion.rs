@@ -16,6 +16,13 @@ pub struct Conversion {
 }
 
 impl Conversion {
+    /// For a network outside of stack files that takes the default meanwhile. Its own record does not say so.
+    pub fn include(&mut self, network: &str) {
+        if self.previous_default != self.encrypted {
+            self.networks.insert(network.to_owned());
+        }
+    }
+
     /// A repeated command continues an interrupted one, and can undo both.
     #[must_use]
     pub fn after(mut self, pending: Option<Self>) -> Self {

@@ -759,8 +759,9 @@ pub(crate) fn put_standalone(state: &mut State, name: &str, spec: NetworkSpec) -
     {
         return Err(Rejected::NetworkTaken { network: name.to_owned(), owner: format!("stack `{owner}`") });
     }
-    let mut networks = state.networks.clone();
+    let (mut networks, follows_default) = (state.networks.clone(), spec.encrypted.is_none());
     put(state, (&mut networks, &state.network_index()), name, None, spec, Demand::default())?;
+    state.conversion.iter_mut().filter(|_| follows_default).for_each(|pending| pending.include(name));
     state.networks = networks;
     Ok(())
 }

@@ -208,7 +208,7 @@ fn a_conversion_keeps_tasks_and_explicit_settings_and_survives_a_restore() {
 }
 
 #[test]
-fn an_undo_covers_repeated_commands_and_new_stacks_and_follows_no_confirmation() {
+fn an_undo_covers_repeated_commands_and_new_networks_and_follows_no_confirmation() {
     let mut cluster = cluster();
     cluster.deploy(stack("blog", [("web", service("web"))]));
     cluster.must(Command::PutNetwork { name: "outside".to_owned(), spec: NetworkSpec::default() });
@@ -219,11 +219,17 @@ fn an_undo_covers_repeated_commands_and_new_stacks_and_follows_no_confirmation()
     let plain = |cluster: &Cluster| Vec::from_iter(conversion::select(&cluster.state, true).0).join(" ");
     convert(&mut cluster);
     cluster.deploy(stack("late", [("web", service("web"))]));
+    for (name, encrypted) in [("made", None), ("explicit", Some(true))] {
+        cluster.must(Command::PutNetwork {
+            name: name.to_owned(),
+            spec: NetworkSpec { encrypted, ..NetworkSpec::default() },
+        });
+    }
     convert(&mut cluster);
     cluster.must(conversion::undo(&cluster.state, false));
     assert_eq!(plain(&cluster), "");
     cluster.must(conversion::undo(&cluster.state, true));
-    assert_eq!(plain(&cluster), "blog_default late_default outside");
+    assert_eq!(plain(&cluster), "blog_default late_default made outside");
     assert!(!cluster.state.identity.as_ref().expect("a cluster").encrypts_networks);
 
     convert(&mut cluster);
