@@ -10,7 +10,7 @@ pub mod encryption;
 mod index;
 pub mod ports;
 pub mod publishing;
-mod quarantine;
+pub(crate) mod quarantine;
 pub(crate) mod standalone;
 pub(crate) mod subnets;
 

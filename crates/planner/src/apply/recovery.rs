@@ -57,6 +57,9 @@ pub fn recover_without_controllers(state: &mut State, now: Timestamp, survivor: 
             &format!("from revision {backup}"),
         ));
     }
+    if closes_routes {
+        networks::quarantine::begin_for_all(state);
+    }
     if survivor.is_none() {
         state.unverified.stacks = state.stacks.keys().cloned().collect();
     }

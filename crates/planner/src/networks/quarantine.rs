@@ -145,6 +145,12 @@ fn note_ended_tasks(before: &State, state: &mut State) {
     }
 }
 
+/// After a restore, every host forwards with its last tables.
+pub(crate) fn begin_for_all(state: &mut State) {
+    let before = state.clone();
+    before.nodes.keys().for_each(|node| begin(&before, state, *node));
+}
+
 fn begin(before: &State, state: &mut State, node: NodeId) {
     let now = state.time;
     for RetiredNetwork { quarantine, .. } in

@@ -239,6 +239,19 @@ fn no_other_service_gets_an_address_that_an_absent_host_knows() {
 }
 
 #[test]
+fn addresses_stay_reserved_after_a_restore_until_every_host_has_new_tables() {
+    let mut cluster = deployed(2, routed("app", "1", "a.test", 80));
+    let (lost, free) = (cluster.state.clone(), |cluster: &Cluster| cluster.state.networks["app_default"].free());
+    let before = free(&cluster);
+    stack_planner::apply::recovery::recover_without_controllers(&mut cluster.state, cluster.now, None);
+    cluster.must(Command::RemoveNode { id: node(1), force: true });
+    assert_eq!(free(&cluster), before + 1, "the address of the host is free, and that of its task is not");
+    cluster.must(crate::recovery::first_report(&lost, node(2)));
+    cluster.settle_over_time();
+    assert_eq!((free(&cluster), cluster.state.stale_hosts.len()), (before + 1, 0));
+}
+
+#[test]
 fn a_name_is_passed_through_until_it_has_its_certificate() {
     let (terminated, mut passed) = (IngressRoute::new("a.test", 80), IngressRoute::new("a.test", 443));
     (passed.tls, passed.options.protocol) = (Tls::Passthrough, RouteProtocol::Tcp);
