@@ -1,5 +1,4 @@
 //! Checks the rules of ARCHITECTURE.md for crates and modules.
-#![expect(clippy::expect_used, reason = "what fails here fails the test")]
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -34,7 +33,7 @@ fn short(package: &str) -> &str {
 /// Crates that contain only logic and do no I/O.
 const PURE: &[&str] = &["oci", "units", "model", "stackfile", "planner", "leader", "impact", "dockerfile"];
 /// Crates that all but the pure ones may use.
-const FOUNDATIONS: &[&str] = &["faults", "spawn"];
+const FOUNDATIONS: &[&str] = &["faults", "spawn", "tls"];
 /// Dependencies that would give a pure crate side effects.
 const EFFECTS: &[&str] = &["tokio", "reqwest", "nix", "libc", "rand", "hyper", "axum", "openraft", "redb"];
 

@@ -158,7 +158,7 @@ pub fn tls_config(identity: &Identity) -> Result<rustls::ClientConfig, ClientErr
         .map_err(|error| reject(format!("invalid certificate: {error}")))?;
     let key = PrivateKeyDer::from_pem_slice(identity.key.as_bytes())
         .map_err(|error| reject(format!("invalid private key: {error}")))?;
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = stack_tls::provider();
     let mut config = rustls::ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS13])
         .map_err(|error| reject(error.to_string()))?
@@ -176,7 +176,7 @@ pub fn tls_config(identity: &Identity) -> Result<rustls::ClientConfig, ClientErr
 pub fn local_client(socket: &Path) -> Result<reqwest::Client, ClientError> {
     // A socket needs no TLS, but a backend must be configured because there is no process-wide default.
     let roots = rustls::RootCertStore::empty();
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = stack_tls::provider();
     let tls = rustls::ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS13])
         .map_err(|error| ClientError::Identity { reason: error.to_string() })?

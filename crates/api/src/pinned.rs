@@ -11,7 +11,7 @@ use stack_model::Digest;
 
 /// A configuration that trusts only the CA with this digest. The server must send that CA in its chain.
 pub fn builder(ca: Digest) -> Result<ConfigBuilder<ClientConfig, WantsClientCert>, rustls::Error> {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = stack_tls::provider();
     Ok(ClientConfig::builder_with_provider(Arc::clone(&provider))
         .with_protocol_versions(&[&rustls::version::TLS13])?
         .dangerous()

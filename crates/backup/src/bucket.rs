@@ -210,8 +210,7 @@ impl Bucket {
     /// # Errors
     /// Fails if the address or the key is invalid.
     pub fn new(address: &Address, key: &str) -> Result<Self, BucketError> {
-        // An error means that the same provider is already installed.
-        let _ = rustls::crypto::ring::default_provider().install_default();
+        stack_tls::install_provider();
         let client = client(redirects_with_same_method())?;
         let (name, prefix) = parts(&address.url)?;
         let wrong = |reason: String| BucketError::Address { url: address.url.clone(), reason };
@@ -396,7 +395,7 @@ impl Bucket {
             let etags = etags.iter().map(String::as_str);
             self.bucket.complete_multipart_upload(Some(&self.credentials), object, upload, etags)
         };
-        let (body, sign) = (action().body().into(), || action().sign(URL_LIFETIME));
+        let (body, sign) = (action().body().map_err(io::Error::other)?.into(), || action().sign(URL_LIFETIME));
         let request = Request { body, is_completion: true, ..Request::new("complete a backup", Method::POST, &sign) };
         self.send(request).await.map(drop)
     }

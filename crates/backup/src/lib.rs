@@ -29,6 +29,7 @@ const WORK: u8 = 18;
 pub enum Lock {
     Passphrase(SecretString),
     /// Any one of these recipients can decrypt the file.
+    #[expect(deprecated, reason = "stored schedules have X25519 keys, and `age-keygen` makes them by default")]
     Recipients(Vec<x25519::Recipient>),
 }
 
@@ -205,6 +206,7 @@ mod tests {
     #[test]
     fn file_decrypts_only_with_its_key() {
         let content = vec![7; 200_000];
+        #[expect(deprecated, reason = "the keys that users have")]
         let (secret, other) = (x25519::Identity::generate(), x25519::Identity::generate());
         let text = format!("\u{feff}# public key: {}\r\n\r\n {} \r\n", secret.to_public(), secret.to_public());
         let sealed = seal(&content, &Lock::recipients(&text).unwrap()).unwrap();

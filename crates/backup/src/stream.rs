@@ -143,6 +143,7 @@ mod tests {
 
     #[tokio::test]
     async fn stream_decrypts_only_if_complete() {
+        #[expect(deprecated, reason = "the keys that users have")]
         let identity = age::x25519::Identity::generate();
         let (lock, key) = (Lock::Recipients(vec![identity.to_public()]), || Key::Identities(vec![identity.clone()]));
         let content: Vec<u8> = (0..=250).cycle().take(600_000).collect();
@@ -152,6 +153,7 @@ mod tests {
 
         let cut = collect(open_stream(stream(&sealed[..sealed.len() - 1]), key()).await.unwrap()).await;
         assert_eq!(cut.unwrap_err().to_string(), "the backup is corrupt or truncated");
+        #[expect(deprecated, reason = "the keys that users have")]
         let other = Key::Identities(vec![age::x25519::Identity::generate()]);
         assert!(open_stream(stream(&sealed), other).await.err().unwrap().to_string().contains("a different key"));
         let broken =

@@ -87,7 +87,7 @@ pub async fn run(
         user: Some(step.user.clone()).filter(|user| !user.is_empty()),
         working_dir: Some(step.directory.clone()),
         // A container that joins another container's network also inherits that container's host name and `/etc/hosts`.
-        hostname: Some(hostname).filter(|_| !matches!(network_mode, NetworkMode::Container(_))),
+        hostname: (!matches!(network_mode, NetworkMode::Container(_))).then_some(hostname),
         extra_hosts,
         environment_removed,
         mounts,

@@ -119,7 +119,7 @@ impl Remote {
         size: &Arc<AtomicU64>,
     ) -> Result<Arc<Context>, BuildError> {
         let name = format!("{}\n{directory}", self.session.key);
-        let name = Some(name.as_str()).filter(|_| is_kept && !self.session.key.is_empty());
+        let name = (is_kept && !self.session.key.is_empty()).then_some(name.as_str());
         let context = self.builder.context(name).await?;
         let place = (context.path(), self.builder.room());
         receive::receive(&self.session, directory, selection, place, size).await?;

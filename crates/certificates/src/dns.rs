@@ -141,7 +141,7 @@ async fn update(server: &str, signer: &TSigner, action: Action, name: &str, valu
     let name = delegation(server, Name::from_ascii(name)?).await?;
     let zone = zone(server, &name).await?;
     let mut records = RecordSet::with_ttl(name, RecordType::TXT, TTL_SECONDS);
-    records.add_rdata(RData::TXT(TXT::new(vec![value.to_owned()])));
+    records.add_rdata(RData::TXT(TXT::try_new(std::iter::once(value.as_bytes()))?));
     let mut message = match action {
         Action::Present => update_message::append(records, zone, false, false),
         Action::Cleanup => update_message::delete_by_rdata(records, zone, false),

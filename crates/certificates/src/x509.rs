@@ -89,8 +89,7 @@ pub fn check(pem: &Content, host: &str) -> Result<(), CertificateError> {
         return Err(CertificateError::NotForServers);
     }
     let key = PrivateKeyDer::from_pem_slice(&pem.0).map_err(|_| CertificateError::NoKey)?;
-    CertifiedKey::from_der(chain, key, &rustls::crypto::ring::default_provider())
-        .map_err(|_| CertificateError::WrongKey)?;
+    CertifiedKey::from_der(chain, key, &stack_tls::provider()).map_err(|_| CertificateError::WrongKey)?;
     Ok(())
 }
 

@@ -9,7 +9,7 @@ use std::hint::black_box;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::{Duration, Instant};
 
-use rand::Rng as _;
+use rand::RngExt as _;
 use serde_json::json;
 use stack_model::{Digest, NodeDescription, NodeId, NodeRole, Phase, Readiness, Report, TaskStatus, Timestamp};
 use stack_planner::{Command, Entry, Ids, Planner, State, apply, assignment};

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use rand::Rng as _;
+use rand::RngExt as _;
 use stack_identity::authority::{self, CertificateAuthority, IssueError, Subject};
 use stack_identity::join::{Candidate, JoinError, JoinTarget, join};
 use stack_identity::mesh::Mesh;

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::path::Path;
 
-use rand::Rng as _;
+use rand::RngExt as _;
 use stack_api::recovery::ClusterBackup;
 use stack_identity::authority::CertificateAuthority;
 use stack_identity::join::{self, Candidate, JoinError, JoinTarget, join};

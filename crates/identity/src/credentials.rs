@@ -186,12 +186,6 @@ pub struct Credentials {
     changing: Mutex<()>,
 }
 
-/// The only TLS implementation used; named explicitly, so that no process-wide default is needed.
-#[must_use]
-pub fn provider() -> Arc<rustls::crypto::CryptoProvider> {
-    Arc::new(rustls::crypto::ring::default_provider())
-}
-
 fn certified(identity: &NodeIdentity) -> Result<Arc<CertifiedKey>, CredentialsError> {
     let certificate = CertificateDer::from_pem_slice(identity.certificate.as_bytes())
         .map_err(|_unreadable| CredentialsError::Pem { what: "the node's certificate" })?;
@@ -206,7 +200,7 @@ fn certified(identity: &NodeIdentity) -> Result<Arc<CertifiedKey>, CredentialsEr
     let mut chain = certificates(&identity.certificate, "the node's certificate")?;
     let cas = certificates(&identity.ca_certificate, "the CA certificate")?;
     chain.extend(cas.into_iter().filter(|ca| !chain.contains(ca)).collect::<Vec<_>>());
-    let key = CertifiedKey::new(chain, provider().key_provider.load_private_key(key)?);
+    let key = CertifiedKey::new(chain, stack_tls::provider().key_provider.load_private_key(key)?);
     key.keys_match()?;
     Ok(Arc::new(key))
 }
@@ -344,7 +338,7 @@ impl Credentials {
     /// handshake.
     pub fn server_config(&self) -> Result<ServerConfig, CredentialsError> {
         let verifier = Arc::new(Verifier(self.trust()));
-        let mut config = ServerConfig::builder_with_provider(provider())
+        let mut config = ServerConfig::builder_with_provider(stack_tls::provider())
             .with_protocol_versions(&[&rustls::version::TLS13])?
             .with_client_cert_verifier(verifier)
             .with_cert_resolver(Arc::<Current>::clone(&self.current));
@@ -363,7 +357,7 @@ impl Credentials {
             .map_err(|_unreadable| CredentialsError::Pem { what: "the registry's certificate" })?;
         let key = PrivateKeyDer::from_pem_slice(key.as_bytes())
             .map_err(|_unreadable| CredentialsError::Pem { what: "the registry's private key" })?;
-        let mut config = ServerConfig::builder_with_provider(provider())
+        let mut config = ServerConfig::builder_with_provider(stack_tls::provider())
             .with_safe_default_protocol_versions()?
             .with_client_cert_verifier(verifier)
             .with_single_cert(chain, key)?;
@@ -373,7 +367,7 @@ impl Credentials {
 
     /// The TLS configuration for HTTP/2 calls to other hosts of the cluster.
     pub fn client_config(&self) -> Result<ClientConfig, CredentialsError> {
-        let mut config = ClientConfig::builder_with_provider(provider())
+        let mut config = ClientConfig::builder_with_provider(stack_tls::provider())
             .with_protocol_versions(&[&rustls::version::TLS13])?
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(Verifier(self.trust())))

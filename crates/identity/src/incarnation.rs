@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
-use rand::Rng as _;
+use rand::RngExt as _;
 use stack_api::session::{HeartbeatRequest, HeartbeatResponse, Life};
 use stack_api::{Client, ClientError, Endpoint, ErrorCode, routes};
 

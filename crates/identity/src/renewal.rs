@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use rand::Rng as _;
+use rand::RngExt as _;
 use stack_api::bodies::{CertificateRequest, CertificateResponse};
 use stack_api::{Client, ClientError, Endpoint, routes};
 use stack_faults::Backoff;

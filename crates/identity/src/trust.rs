@@ -13,7 +13,7 @@ use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use stack_model::access::AccessDocument;
 use tokio::sync::watch;
 
-use super::credentials::{CredentialsError, provider};
+use super::credentials::CredentialsError;
 use super::peer::{self, Peer, PeerCertificate, PeerError};
 
 /// One CA whose certificates pass the handshake.
@@ -58,7 +58,8 @@ impl Trust {
             certificates.iter().try_for_each(|certificate| roots.add(certificate.clone())).map(|()| Arc::new(roots))
         };
         let anchors = trusted.iter().chain(&retired).map(|ca| {
-            let verifier = WebPkiClientVerifier::builder_with_provider(roots(std::slice::from_ref(ca))?, provider());
+            let verifier =
+                WebPkiClientVerifier::builder_with_provider(roots(std::slice::from_ref(ca))?, stack_tls::provider());
             Ok(Anchor {
                 number: peer::issuer_number(ca)?,
                 is_retired: !trusted.contains(ca),
@@ -67,7 +68,7 @@ impl Trust {
         });
         Ok(Self {
             anchors: anchors.collect::<Result<_, CredentialsError>>()?,
-            servers: WebPkiServerVerifier::builder_with_provider(roots(&trusted)?, provider()).build()?,
+            servers: WebPkiServerVerifier::builder_with_provider(roots(&trusted)?, stack_tls::provider()).build()?,
             document,
         })
     }

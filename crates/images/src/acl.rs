@@ -26,7 +26,7 @@ pub(super) fn to_text(value: &[u8]) -> Option<String> {
         return None;
     }
     let mut text = String::new();
-    for entry in entries.chunks_exact(8) {
+    for entry in entries.as_chunks::<8>().0 {
         let number = |at: usize| Some(u16::from_le_bytes([*entry.get(at)?, *entry.get(at + 1)?]));
         let (tag, permissions) = (number(0)?, number(2)?);
         let id = u32::from_le_bytes(*entry.last_chunk::<4>()?);

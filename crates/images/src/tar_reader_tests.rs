@@ -146,9 +146,9 @@ fn a_gnu_sparse_map_continues_after_the_header() {
     header.set_mode(0o644);
     let gnu = header.as_gnu_mut().unwrap();
     gnu.realsize = octal(1000);
-    for index in 0..4 {
-        gnu.sparse[index].offset = octal(index as u64 * 100);
-        gnu.sparse[index].numbytes = octal(1);
+    for (index, entry) in gnu.sparse.iter_mut().enumerate() {
+        entry.offset = octal(index as u64 * 100);
+        entry.numbytes = octal(1);
     }
     gnu.isextended[0] = 1;
     header.set_cksum();
@@ -218,7 +218,7 @@ proptest! {
     fn arbitrary_bytes_do_not_panic(mut bytes in prop::collection::vec(any::<u8>(), 0..4096), fix in any::<bool>()) {
         if fix {
             // Give each block a valid checksum so that parsing gets past that check.
-            for block in bytes.chunks_exact_mut(512) {
+            for block in bytes.as_chunks_mut::<512>().0 {
                 block[148..156].fill(b' ');
                 block[124..136].copy_from_slice(b"00000000100\0");
                 let sum: u32 = block.iter().map(|&byte| u32::from(byte)).sum();

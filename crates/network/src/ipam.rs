@@ -95,7 +95,7 @@ impl State {
             gateway: ipv4.map(|part| part.gateway),
             ipv6,
             link_local: desired.link_local.clone(),
-            mac: Some(mac).filter(|_| has_own_mac).map(|mac| mac.to_string()).unwrap_or_default(),
+            mac: if has_own_mac { mac.to_string() } else { String::new() },
             priority: desired.priority,
             internal: record.is_internal(),
             routes_by_interface: driver.routes_by_interface(),
@@ -227,9 +227,9 @@ impl State {
             // Without an externally connected network, the ports are only reserved.
             (None, None) => Families {
                 ipv4: Some(plain),
-                ipv6: Some(plain).filter(|_| {
-                    record.attachment.endpoints.is_empty() && desired.iter().all(|binding| binding.host_ip.is_some())
-                }),
+                ipv6: (record.attachment.endpoints.is_empty()
+                    && desired.iter().all(|binding| binding.host_ip.is_some()))
+                .then_some(plain),
                 ..Families::default()
             },
             (ipv4, ipv6) => Families {

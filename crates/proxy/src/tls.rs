@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use rustls::ServerConfig;
-use rustls::crypto::ring::{Ticketer, default_provider};
+use rustls::crypto::ring::Ticketer;
 use rustls::server::{Accepted, Acceptor, ClientHello, ResolvesServerCert};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls_pki_types::pem::PemObject as _;
@@ -38,8 +38,7 @@ impl ResolvesServerCert for Resolver {
 }
 
 pub fn server_config(shared: &'static Shared) -> Result<Arc<ServerConfig>, rustls::Error> {
-    let builder =
-        ServerConfig::builder_with_provider(Arc::new(default_provider())).with_safe_default_protocol_versions()?;
+    let builder = ServerConfig::builder_with_provider(stack_tls::provider()).with_safe_default_protocol_versions()?;
     let mut config = builder.with_no_client_auth().with_cert_resolver(Arc::new(Resolver(shared)));
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec(), b"http/1.0".to_vec()];
     config.ticketer = Ticketer::new()?;
@@ -133,7 +132,8 @@ pub struct Certificate {
 impl Certificate {
     /// [`Self::load`] would reject its critical extension.
     pub fn for_challenge(pem: &str) -> Result<Self, crate::Error> {
-        let key = default_provider().key_provider.load_private_key(PrivateKeyDer::from_pem_slice(pem.as_bytes())?)?;
+        let key =
+            stack_tls::provider().key_provider.load_private_key(PrivateKeyDer::from_pem_slice(pem.as_bytes())?)?;
         let chain = vec![CertificateDer::from_pem_slice(pem.as_bytes())?];
         Ok(Self { digest: Vec::new(), key: Arc::new(CertifiedKey::new(chain, key)) })
     }
@@ -146,7 +146,7 @@ impl Certificate {
         let chain = CertificateDer::pem_slice_iter(pem.as_bytes()).collect::<Result<_, _>>();
         let chain = chain.map_err(|_| "the certificate is not valid PEM")?;
         let key = PrivateKeyDer::from_pem_slice(pem.as_bytes()).map_err(|_| "the private key is missing")?;
-        let key = CertifiedKey::from_der(chain, key, &default_provider()).map_err(|error| error.to_string())?;
+        let key = CertifiedKey::from_der(chain, key, &stack_tls::provider()).map_err(|error| error.to_string())?;
         Ok(Self { digest, key: Arc::new(key) })
     }
 }

@@ -312,7 +312,6 @@ impl<'a> Layers<'a> {
 #[cfg(test)]
 mod tests {
     use std::fs;
-    use std::os::fd::AsFd as _;
 
     use nix::sched::{CloneFlags, unshare};
 

@@ -58,14 +58,16 @@ impl Default for Shape {
     }
 }
 
-/// The directory of the workspace's binaries: `STACK_PROGRAMS`, or next to the test binary.
+/// The directory of the workspace's binaries: `STACK_PROGRAMS`, or that of the test binary's profile.
 #[must_use]
 pub fn programs() -> PathBuf {
     if let Some(programs) = std::env::var_os("STACK_PROGRAMS") {
         return programs.into();
     }
     let test = std::env::current_exe().expect("the test has a path");
-    let programs = test.parent().and_then(Path::parent).expect("target/debug/deps").to_owned();
+    // The depth of a test binary is private to cargo.
+    let programs = test.ancestors().find(|directory| directory.join(".cargo-lock").exists());
+    let programs = programs.expect("the test is below target/PROFILE").to_owned();
     for program in ["stack", "stackd", "stack-shim", "stack-tunnel", "stack-proxy"] {
         assert!(
             programs.join(program).is_file(),

@@ -1,13 +1,13 @@
-//! Verifies the certificates of servers outside the cluster. In addition to the Web PKI rules, it accepts two things that private
-//! servers use and Docker allows: a trusted self-signed CA certificate as the server certificate, and P-521 keys.
+//! The cryptography of all TLS connections, and the verification of servers outside the cluster. In addition to the Web PKI rules, it
+//! accepts two things that private servers use and Docker allows: a trusted self-signed CA certificate as the server certificate, and
+//! P-521 keys.
 
 use std::sync::{Arc, LazyLock, OnceLock};
 
 use p521::ecdsa::signature::hazmat::PrehashVerifier as _;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{WantsClientCert, verify_server_cert_signed_by_trust_anchor, verify_server_name};
-use rustls::crypto::ring::default_provider;
-use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
+use rustls::crypto::{CryptoProvider, WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::{
     AlgorithmIdentifier, CertificateDer, InvalidSignature, ServerName, SignatureVerificationAlgorithm, UnixTime, alg_id,
 };
@@ -15,6 +15,19 @@ use rustls::server::ParsedCertificate;
 use rustls::{
     CertificateError, ClientConfig, ConfigBuilder, DigitallySignedStruct, Error, RootCertStore, SignatureScheme,
 };
+
+/// The cryptography of all TLS connections.
+#[must_use]
+#[expect(deprecated, reason = "ring has no post-quantum key exchange, but AWS-LC would be a second library in C")]
+pub fn provider() -> Arc<CryptoProvider> {
+    Arc::new(rustls::crypto::ring::default_provider())
+}
+
+/// Makes [`provider`] the default of the process, which reqwest needs for a client without a TLS configuration.
+pub fn install_provider() {
+    // It fails only if an earlier call has done so.
+    let _ = Arc::unwrap_or_clone(provider()).install_default();
+}
 
 /// Decides which servers a client trusts.
 #[derive(Debug)]
@@ -65,7 +78,7 @@ impl Verifier {
     /// # Errors
     /// The provider supports no safe version of TLS.
     pub fn client(self) -> Result<ConfigBuilder<ClientConfig, WantsClientCert>, Error> {
-        Ok(ClientConfig::builder_with_provider(Arc::new(default_provider()))
+        Ok(ClientConfig::builder_with_provider(provider())
             .with_safe_default_protocol_versions()?
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(self)))
@@ -152,7 +165,7 @@ static ALGORITHMS: LazyLock<WebPkiSupportedAlgorithms> = LazyLock::new(|| {
         &P521(&ring::digest::SHA384, alg_id::ECDSA_SHA384),
         &P521(&ring::digest::SHA256, alg_id::ECDSA_SHA256),
     ];
-    let usual = default_provider().signature_verification_algorithms;
+    let usual = provider().signature_verification_algorithms;
     WebPkiSupportedAlgorithms {
         all: [usual.all, &WITH_P521].concat().leak(),
         mapping: [usual.mapping, &[(SignatureScheme::ECDSA_NISTP521_SHA512, &WITH_P521[..1])]].concat().leak(),

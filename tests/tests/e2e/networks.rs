@@ -325,7 +325,7 @@ fn ask_name(name: &str) -> Result<Vec<Ipv4Addr>, String> {
         match socket.recv(&mut response) {
             Ok(length) if response[3] & 0x0f == 0 => {
                 // Each of our answer records is a name pointer, type, class, TTL, a length of 4 and the address.
-                let records = response.get(query.len()..length).unwrap_or_default().chunks_exact(16);
+                let records = response.get(query.len()..length).unwrap_or_default().as_chunks::<16>().0.iter();
                 let found =
                     records.take(usize::from(response[7])).map(|one| Ipv4Addr::new(one[12], one[13], one[14], one[15]));
                 return Ok(found.collect());

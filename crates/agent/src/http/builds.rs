@@ -196,7 +196,7 @@ pub(crate) async fn build(
     let asked = stack_build::Request {
         client: Arc::clone(&client),
         options,
-        names: Some(names).filter(|_| index_names.is_empty()),
+        names: index_names.is_empty().then_some(names),
         pull: request.pull,
         resources: stack_engine::container::Resources {
             memory_bytes: request.confinement.as_ref().and_then(|limits| limits.memory_bytes),

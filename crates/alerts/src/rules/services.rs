@@ -316,7 +316,7 @@ impl Subject<'_> {
     }
 
     fn refused_route(&self) -> Option<Finding> {
-        let refusing = Some(&self.state.alerts.refusing_upstreams).filter(|_| self.status.desired > 0)?;
+        let refusing = (self.status.desired > 0).then_some(&self.state.alerts.refusing_upstreams)?;
         let routed = self.state.ingress.services.get(self.key)?;
         let (route, backend, since) = routed.routes.iter().find_map(|route| {
             let (backend, upstream) = backend(routed, self.key, route);

@@ -333,8 +333,7 @@ impl Stage {
 
 /// Fetches the page that a host serves.
 async fn visit(address: Ipv4Addr, ca: &[u8]) -> reqwest::Result<String> {
-    // It fails only if a provider is installed already.
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    stack_tls::install_provider();
     let client = reqwest::Client::builder().no_proxy().resolve(SITE, (address, 443).into());
     let client = client.tls_certs_only([reqwest::Certificate::from_pem(ca)?]).build()?;
     client.get(format!("https://{SITE}/")).send().await?.error_for_status()?.text().await

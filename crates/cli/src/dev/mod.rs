@@ -392,7 +392,7 @@ pub async fn list<S: ClusterSetup>(cluster: &Cluster, setup: &S) -> Result<Vec<L
 
 fn table(listed: &[ListedHost]) -> String {
     let mut table = comfy_table::Table::new();
-    table.load_preset(comfy_table::presets::NOTHING).set_header(["NAME", "ADDRESS", "STATE", "STACKD", "PORTS"]);
+    table.load_style(comfy_table::presets::NOTHING).set_header(["NAME", "ADDRESS", "STATE", "STACKD", "PORTS"]);
     for host in listed {
         let ports: Vec<String> =
             host.ports.iter().map(|port| format!("{}->{}/{}", port.published, port.target, port.protocol)).collect();

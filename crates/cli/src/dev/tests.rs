@@ -34,7 +34,7 @@ fn the_first_process_of_a_host() {
     let [.., directory, host] = &arguments[..] else { panic!("expected a directory and a host") };
     let command = DevCommand::Host { directory: directory.into(), host: host.clone() };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    runtime.block_on(run(command, &Setup)).unwrap();
+    assert_eq!(runtime.block_on(run(command, &Setup)).unwrap(), ExitCode::SUCCESS);
 }
 
 /// Not a real test: acts as the daemon when started with the path of its configuration.
@@ -188,11 +188,11 @@ impl Trial {
         Target { which: self.which.clone(), node: node.to_owned() }
     }
 
-    async fn run(&self, command: DevCommand) -> Result<ExitCode, DevError> {
-        run_with(command, &self.launcher, &Setup).await
+    async fn run(&self, command: DevCommand) -> Result<(), DevError> {
+        run_with(command, &self.launcher, &Setup).await.map(|code| assert_eq!(code, ExitCode::SUCCESS))
     }
 
-    async fn down(&self) -> Result<ExitCode, DevError> {
+    async fn down(&self) -> Result<(), DevError> {
         self.run(DevCommand::Down { which: self.which.clone() }).await
     }
 
@@ -240,7 +240,7 @@ async fn traces(cluster: &Cluster) -> Vec<String> {
     let hierarchies = Hierarchies::find().unwrap();
     let cgroups = hierarchies.member_files(&cluster.cgroup());
     found.extend(cgroups.iter().filter(|path| path.exists()).map(|path| path.display().to_string()));
-    found.extend(Some(cluster.directory.display().to_string()).filter(|_| cluster.directory.exists()));
+    found.extend(cluster.directory.exists().then(|| cluster.directory.display().to_string()));
     let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap();
     found.extend(mounts.lines().filter(|line| line.contains(&*cluster.directory.to_string_lossy())).map(str::to_owned));
     for entry in fs::read_dir("/proc").unwrap().flatten() {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use rand::Rng as _;
+use rand::RngExt as _;
 use stack_api::ingress::{ProxyRequest, ProxyStatus};
 use stack_api::routes;
 use stack_certificates::acme::{self, Acme, AcmeError, RenewalWindow};

@@ -9,7 +9,7 @@ use axum::http::{HeaderValue, Method, StatusCode, Uri, header};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use parking_lot::Mutex;
-use rand::Rng as _;
+use rand::RngExt as _;
 use stack_api::routes::{self, Route};
 use stack_api::{CONTROLLERS_HEADER, ErrorCode, RENEW_HEADER, REQUEST_ID_HEADER};
 use stack_identity::Peer;

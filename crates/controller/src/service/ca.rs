@@ -1,6 +1,6 @@
 //! The rotation of the CA, and the document from which hosts learn it. `stack_planner::access::ca` describes the steps.
 
-use rand::Rng as _;
+use rand::RngExt as _;
 use stack_api::access::{AccessRequest, AccessResponse, CaView};
 use stack_identity::JoinToken;
 use stack_model::Readiness;

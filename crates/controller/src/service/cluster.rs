@@ -1,6 +1,6 @@
 //! Membership, certificates, tokens, registries, OpenAPI and metrics.
 
-use rand::Rng as _;
+use rand::RngExt as _;
 use stack_api::ErrorCode;
 use stack_api::access::TemporaryTokenRequest;
 use stack_api::bodies::{CertificateRequest, CertificateResponse, JoinRequest, JoinResponse, SetRegistryRequest};

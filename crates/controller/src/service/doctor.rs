@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::future::join_all;
-use rand::Rng as _;
+use rand::RngExt as _;
 use stack_api::examination::{
     ExaminationView, ExamineRequest, ExaminedHost, ExaminedNode, ExaminedPath, Finding, HostExamination, Verdict,
 };

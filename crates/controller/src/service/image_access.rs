@@ -230,7 +230,7 @@ impl Context {
         };
         let cache_name = |option: &String| {
             let mut references = option.split(',').filter_map(|part| part.trim().strip_prefix("ref="));
-            Some(references.next_back().unwrap_or(option).to_owned()).filter(|_| option != "type=inline")
+            (option != "type=inline").then(|| references.next_back().unwrap_or(option).to_owned())
         };
         for (what, kind, options) in
             [("`cache_from`", Kind::Image, &request.cache_from), ("`cache_to`", Kind::Push, &request.cache_to)]

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use axum::response::Response;
-use rand::Rng as _;
+use rand::RngExt as _;
 use stack_api::ErrorCode;
 use stack_api::routes::operations;
 use stack_api::tasks::{HostRunRequest, RunRequest};

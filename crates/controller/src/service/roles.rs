@@ -1,7 +1,7 @@
 //! Promotes and demotes nodes. The state changes first; the host sees its new role in the next heartbeat response, and
 //! requests a new certificate.
 
-use rand::Rng as _;
+use rand::RngExt as _;
 use stack_api::ErrorCode;
 use stack_api::changes::SetRoleRequest;
 use stack_api::session::{RoleRequest, RoleResponse, Seat};

@@ -1,6 +1,6 @@
 //! Users, access tokens, and the owners of objects.
 
-use rand::Rng as _;
+use rand::RngExt as _;
 use stack_api::ErrorCode;
 use stack_api::access::{
     AddUserRequest, CallerView, CreateTokenRequest, CreatedToken, CredentialView, GrantQuery, Ownership,

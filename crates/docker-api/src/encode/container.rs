@@ -11,8 +11,7 @@ use bollard_stubs::models::{
     ContainerSummaryHealth, ContainerSummaryHealthStatusEnum, ContainerSummaryHostConfig,
     ContainerSummaryNetworkSettings, ContainerSummaryStateEnum, ContainerWaitResponse, DriverData, EndpointIpamConfig,
     EndpointSettings, Health as DockerHealth, HealthConfig, HealthStatusEnum, HealthcheckResult, HostConfig,
-    ImageConfig, MountPoint, MountPointTypeEnum, NetworkSettings, PortBinding, PortMap, PortSummary,
-    PortSummaryTypeEnum,
+    ImageConfig, MountPoint, MountType, NetworkSettings, PortBinding, PortMap, PortSummary, PortSummaryTypeEnum,
 };
 use host_config::host_config;
 pub use older::older_inspect;
@@ -221,18 +220,18 @@ impl Subject {
         for mount in config.mounts.iter().filter(|mount| !tmpfs.contains_key(&mount.target)) {
             let point = match &mount.source {
                 ContainerMountSource::Bind { path, propagation, .. } => MountPoint {
-                    typ: Some(MountPointTypeEnum::BIND),
+                    typ: Some(MountType::BIND.to_string()),
                     source: Some(path.display().to_string()),
                     propagation: Some(propagation.clone().unwrap_or_else(|| "rprivate".to_owned())),
                     ..MountPoint::default()
                 },
                 ContainerMountSource::Tmpfs { .. } => MountPoint {
-                    typ: Some(MountPointTypeEnum::TMPFS),
+                    typ: Some(MountType::TMPFS.to_string()),
                     source: Some(String::new()),
                     ..MountPoint::default()
                 },
                 ContainerMountSource::Image { reference, .. } => MountPoint {
-                    typ: Some(MountPointTypeEnum::IMAGE),
+                    typ: Some(MountType::IMAGE.to_string()),
                     name: Some(reference.clone()),
                     // An image mount has no host path.
                     source: Some(self.container.mounted_images.get(&mount.target).cloned().unwrap_or_default()),
@@ -255,7 +254,7 @@ impl Subject {
             // The default SELinux label is the shared one.
             let relabel = own.and_then(|mount| mount.relabel).unwrap_or(Relabel::Shared);
             all.push(MountPoint {
-                typ: Some(MountPointTypeEnum::VOLUME),
+                typ: Some(MountType::VOLUME.to_string()),
                 source: Some(self.volume_paths.get(&volume.name).cloned().unwrap_or_default()),
                 name: Some(volume.name),
                 destination: Some(clean(&volume.target)),

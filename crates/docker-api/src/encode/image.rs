@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use bollard_stubs::models::{
-    DriverData, HistoryResponseItem, ImageConfig, ImageInspect, ImageInspectRootFs, ImageSearchResponseItem,
+    DriverData, ImageConfig, ImageHistoryResponseItem, ImageInspect, ImageInspectRootFs, ImageSearchResponseItem,
     ImageSummary,
 };
 use serde::Deserialize;
@@ -138,7 +138,7 @@ fn inspect(image: &Image, configuration: Configuration) -> ImageInspect {
 }
 
 /// The response for `/images/{name}/history`, newest step first. Only the newest step has an id.
-pub fn history(image: &Image, configuration: &Configuration) -> Vec<HistoryResponseItem> {
+pub fn history(image: &Image, configuration: &Configuration) -> Vec<ImageHistoryResponseItem> {
     let mut sizes = image.layer_bytes.iter().copied();
     let mut steps = configuration.history.clone();
     let reported = steps.iter().filter(|step| !step.empty_layer).count();
@@ -148,7 +148,7 @@ pub fn history(image: &Image, configuration: &Configuration) -> Vec<HistoryRespo
     );
     let mut rows: Vec<_> = steps
         .into_iter()
-        .map(|step| HistoryResponseItem {
+        .map(|step| ImageHistoryResponseItem {
             id: "<missing>".to_owned(),
             created: step
                 .created

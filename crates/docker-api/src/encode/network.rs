@@ -208,7 +208,7 @@ fn of_host(status: &NetworkStatus, names: &HashMap<&str, &str>) -> NetworkInspec
         ipam: Some(Ipam {
             driver: Some("default".to_owned()),
             config: Some(pools.collect()),
-            options: Some(HashMap::new()).filter(|_| record.name != DEFAULT_NETWORK),
+            options: (record.name != DEFAULT_NETWORK).then(HashMap::new),
         }),
         enable_ipv4: Some(record.subnet.is_some()),
         enable_ipv6: Some(record.ipv6.is_some()),

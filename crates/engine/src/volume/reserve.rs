@@ -5,8 +5,8 @@ use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::path::Path;
 
-use rand::TryRngCore as _;
-use rand::rngs::OsRng;
+use rand::TryRng as _;
+use rand::rngs::SysRng;
 
 /// No volume name can start with a dot.
 const FILE: &str = ".reserve";
@@ -33,7 +33,7 @@ fn refill(path: &Path) -> io::Result<()> {
     // A compressing file system would allocate nothing for zeros.
     let mut block = [0; BLOCK_BYTES];
     (present..BLOCKS).try_for_each(|_| {
-        OsRng.try_fill_bytes(&mut block).map_err(io::Error::other)?;
+        SysRng.try_fill_bytes(&mut block).map_err(io::Error::other)?;
         file.write_all(&block)
     })
 }

@@ -59,8 +59,9 @@ pub(super) fn set(mode: &mut u16, attributes: &mut Attributes, name: &[u8], valu
 /// Updates a file's ACL as chmod(2) does.
 pub(super) fn change_mode(mode: u16, attributes: &mut Attributes) {
     let Some(value) = attributes.get_mut(ACCESS) else { return };
-    let has_mask = value[4..].chunks_exact(8).any(|entry| entry[0] == MASK as u8);
-    for entry in value[4..].chunks_exact_mut(8) {
+    let (entries, _) = value[4..].as_chunks_mut::<8>();
+    let has_mask = entries.iter().any(|entry| entry[0] == MASK as u8);
+    for entry in entries {
         let permissions = match u16::from_le_bytes([entry[0], entry[1]]) {
             OWNER => mode >> 6,
             MASK => mode >> 3,
@@ -94,11 +95,9 @@ impl Acl {
         if u32::from_le_bytes(*version) != ACL_VERSION {
             return Err(Errno::EOPNOTSUPP);
         }
-        if entries.len() % 8 != 0 {
-            return Err(Errno::EINVAL);
-        }
+        let (entries, []) = entries.as_chunks::<8>() else { return Err(Errno::EINVAL) };
         let entries: Vec<(u16, u16)> = entries
-            .chunks_exact(8)
+            .iter()
             .map(|entry| (u16::from_le_bytes([entry[0], entry[1]]), u16::from_le_bytes([entry[2], entry[3]])))
             .collect();
         if entries.is_empty() {

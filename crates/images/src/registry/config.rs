@@ -169,8 +169,7 @@ impl Registries {
             }
             authorities.extend(found);
         }
-        // An error means that the same provider is already installed.
-        let _ = rustls::crypto::ring::default_provider().install_default();
+        stack_tls::install_provider();
         let tls = Verifier::with_roots(authorities).and_then(Verifier::client).map_err(RegistryConfigError::Tls)?;
         let mut tls = tls.with_no_client_auth();
         tls.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];

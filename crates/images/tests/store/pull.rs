@@ -451,7 +451,7 @@ async fn private_ca_is_trusted_only_if_configured() {
     // Use a non-loopback address that Linux still routes to this host, because any certificate is accepted on loopback.
     let names = vec!["0.0.0.0".to_owned()];
     let certificate = rcgen::CertificateParams::new(names).unwrap().signed_by(&key, &issuer).unwrap();
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = stack_tls::provider();
     let key = rustls_pki_types::PrivatePkcs8KeyDer::from(key.serialize_der());
     let server = rustls::ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()

@@ -46,7 +46,7 @@ pub(crate) fn begin(state: &mut State, encrypted: bool, networks: BTreeSet<Strin
     let previous_default = state.identity.as_ref().is_some_and(|identity| identity.encrypts_networks);
     set(state, encrypted, &networks);
     let conversion = Conversion { revision: state.revision, encrypted, previous_default, networks };
-    state.conversion = Some(conversion.after(state.conversion.take())).filter(|_| tentative);
+    state.conversion = tentative.then_some(conversion.after(state.conversion.take()));
 }
 
 pub(crate) fn end(state: &mut State, encrypted: bool, undo: Option<BTreeSet<String>>) {

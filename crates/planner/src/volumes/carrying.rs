@@ -366,7 +366,7 @@ pub(crate) fn carriage(
         let is_apart = own.iter().any(|own| own.hold == Hold::Volume && own.node != anchor.node);
         let volumes = own.iter().filter(|own| own.hold == Hold::Anonymous && own.node == lead.node);
         let volumes = volumes.map(|own| own.name.to_string()).collect();
-        load = Some(Load { volumes, slots: vec![(member, slot)] }).filter(|_| !is_apart)?;
+        load = (!is_apart).then(|| Load { volumes, slots: vec![(member, slot)] })?;
     }
     let to = target(state, scheduler, &load, lead.node, only).ok().filter(|to| state.supports(*to, PROTOCOL_0_4))?;
     if scope == Scope::All && obstacle(state, &load, lead.node, to).is_some() {

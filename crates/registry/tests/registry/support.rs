@@ -223,8 +223,11 @@ fn tls(client: &Identity) -> Tls {
     let key = rustls_pki_types::PrivateKeyDer::Pkcs8(made.signing_key.serialize_der().into());
     let mut roots = rustls::RootCertStore::empty();
     roots.add(client.cert.der().clone()).unwrap();
-    let verifier = rustls::server::WebPkiClientVerifier::builder(Arc::new(roots)).allow_unauthenticated();
-    let config = rustls::ServerConfig::builder().with_client_cert_verifier(verifier.build().unwrap());
+    let verifier = rustls::server::WebPkiClientVerifier::builder_with_provider(Arc::new(roots), stack_tls::provider())
+        .allow_unauthenticated();
+    let config =
+        rustls::ServerConfig::builder_with_provider(stack_tls::provider()).with_safe_default_protocol_versions();
+    let config = config.unwrap().with_client_cert_verifier(verifier.build().unwrap());
     let mut config = config.with_single_cert(vec![made.cert.der().clone()], key).unwrap();
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     let config = Arc::new(config);
@@ -254,8 +257,7 @@ impl TestRegistry {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
         let address = listener.local_addr().unwrap();
         let stop = CancellationToken::new();
-        // Another test may have installed it.
-        let _ = rustls::crypto::ring::default_provider().install_default();
+        stack_tls::install_provider();
         let identity = identity();
         let router = registry.router().layer(axum::middleware::map_request(admit_certificates));
         let ended = stack_spawn::spawn(serve(listener, tls(&identity), router, stop.clone()));

@@ -32,7 +32,7 @@ struct Audit<'a> {
 
 impl Audit<'_> {
     fn outdated(&self) -> Option<Violation> {
-        let discarded = Some(&self.account.discarded).filter(|_| self.account.has_one_copy())?;
+        let discarded = self.account.has_one_copy().then_some(&self.account.discarded)?;
         self.readers.iter().find_map(|(probe, rows)| {
             let count = rows.iter().filter(|row| discarded.contains(row)).count();
             let details =

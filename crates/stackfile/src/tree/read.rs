@@ -444,6 +444,12 @@ mod tests {
         assert!(wrong[0].contains("6:5"), "{wrong:?}");
     }
 
+    #[test]
+    fn control_characters_in_strings_and_comments_are_accepted() {
+        let text = "# \u{80}\nprompt: '\u{1b}[1m'\n";
+        assert_eq!(read_json(text), Ok(serde_json::json!([{"prompt": "\u{1b}[1m"}])));
+    }
+
     fn read_json(text: &str) -> Result<serde_json::Value, Vec<String>> {
         let mut journal = Journal::default();
         let file = journal.add_file("a.yml", text, true);

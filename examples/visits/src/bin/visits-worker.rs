@@ -9,7 +9,7 @@ fn main() {
         let _ = writeln!(std::io::stderr(), "error: EVERY must be a number of seconds, not {text:?}");
         std::process::exit(2);
     };
-    for round in 1_u64.. {
+    for round in 1..=u64::MAX {
         let _ = writeln!(std::io::stdout(), "round {round} is done");
         std::thread::sleep(Duration::from_secs(every));
     }

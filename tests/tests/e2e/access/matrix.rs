@@ -62,7 +62,7 @@ fn request(route: &Route, stack: &str, task: &str) -> (Vec<String>, Value, bool)
 
 async fn call(client: &Client, route: &Route, values: &[String], body: &Value) -> (Outcome, String) {
     let values: Vec<&str> = values.iter().map(String::as_str).collect();
-    let body = Some(body).filter(|_| route.method != "GET");
+    let body = (route.method != "GET").then_some(body);
     let response = if route.name == routes::EVENTS.name {
         client.stream(*route, &values, None::<&()>).await.map(|_| Value::Null)
     } else {

@@ -40,7 +40,6 @@ impl Load {
     }
 
     /// The errors since the last call, once the latest requests have all succeeded.
-    #[expect(clippy::print_stdout, reason = "the figures of a run")]
     fn errors(&self, cluster: &NamespacedCluster, phase: &str) -> Vec<String> {
         let start = self.results.lock().unwrap().len();
         let results = cluster.wait("20 successful requests in a row", || {

@@ -40,7 +40,7 @@ export function wrapped(all: Piece[], width: number): Piece[][] {
   const rows: Piece[][] = [[]];
   let used = 0;
   for (const piece of all) {
-    for (let start = 0; start < piece.text.length; ) {
+    for (let start = 0; start < piece.text.length;) {
       if (used === width) {
         rows.push([]);
         used = 0;

@@ -1,8 +1,6 @@
 //! Pure. Converts container mounts from the five formats that Docker accepts.
 
-use bollard_stubs::models::{
-    ContainerCreateBody, HostConfig, Mount, MountBindOptions, MountTypeEnum, MountVolumeOptions,
-};
+use bollard_stubs::models::{ContainerCreateBody, HostConfig, Mount, MountBindOptions, MountType, MountVolumeOptions};
 use stack_engine::container::{Container, ContainerMount, ContainerMountSource, ImageDefaults, volumes as volumes_of};
 
 use super::{Creation, CreationError, HostContext, NewVolume, docker_error, invalid, nonempty, without};
@@ -161,24 +159,24 @@ fn described(mount: &Mount, creation: &mut Creation) -> Result<ContainerMount, C
         return Err(reject("the target must be an absolute path, and not `/`"));
     }
     let source = mount.source.clone().unwrap_or_default();
-    let kind = mount.typ.unwrap_or(MountTypeEnum::EMPTY);
-    let foreign = (kind != MountTypeEnum::BIND && mount.bind_options.is_some())
-        || (kind != MountTypeEnum::VOLUME && mount.volume_options.is_some())
-        || (kind != MountTypeEnum::TMPFS && mount.tmpfs_options.is_some())
-        || (kind != MountTypeEnum::IMAGE && mount.image_options.is_some());
+    let kind = mount.typ.ok_or_else(|| reject("the type must be bind, volume, tmpfs or image"))?;
+    let foreign = (kind != MountType::BIND && mount.bind_options.is_some())
+        || (kind != MountType::VOLUME && mount.volume_options.is_some())
+        || (kind != MountType::TMPFS && mount.tmpfs_options.is_some())
+        || (kind != MountType::IMAGE && mount.image_options.is_some());
     if foreign {
         return Err(reject("it has options for a different mount type"));
     }
     let source = match kind {
-        MountTypeEnum::BIND => {
+        MountType::BIND => {
             if !source.starts_with('/') {
                 return Err(reject("the source of a bind mount must be an absolute path"));
             }
             let options = mount.bind_options.clone().unwrap_or_default();
             bound(source, mount.read_only.unwrap_or(false), &options)?
         }
-        MountTypeEnum::VOLUME => volume(source, &target, mount.volume_options.clone().unwrap_or_default(), creation)?,
-        MountTypeEnum::TMPFS => {
+        MountType::VOLUME => volume(source, &target, mount.volume_options.clone().unwrap_or_default(), creation)?,
+        MountType::TMPFS => {
             if !source.is_empty() {
                 return Err(reject("a tmpfs cannot have a source"));
             }
@@ -195,7 +193,7 @@ fn described(mount: &Mount, creation: &mut Creation) -> Result<ContainerMount, C
                 options: words.collect(),
             }
         }
-        MountTypeEnum::IMAGE => {
+        MountType::IMAGE => {
             if source.is_empty() {
                 return Err(reject("field Source must not be empty"));
             }
@@ -207,10 +205,9 @@ fn described(mount: &Mount, creation: &mut Creation) -> Result<ContainerMount, C
             }
             ContainerMountSource::Image { reference: source, subpath }
         }
-        MountTypeEnum::NPIPE | MountTypeEnum::CLUSTER => {
+        MountType::NPIPE | MountType::CLUSTER => {
             return Err(CreationError::NotSupported { field: format!("a mount of type `{kind}`") });
         }
-        MountTypeEnum::EMPTY => return Err(reject("the type must be bind, volume, tmpfs or image")),
     };
     Ok(ContainerMount { target, read_only: mount.read_only.unwrap_or(false), relabel: None, source })
 }

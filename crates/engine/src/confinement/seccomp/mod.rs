@@ -100,13 +100,13 @@ mod tests {
         let bytes = fs::read(cached(place.path(), &filter).unwrap()).unwrap();
         // A filter only applies to the thread that loads it.
         let (rejected, disguised, newer) = std::thread::spawn(move || {
-            let instruction = |bytes: &[u8]| libc::sock_filter {
+            let instruction = |bytes: &[u8; 8]| libc::sock_filter {
                 code: u16::from_ne_bytes([bytes[0], bytes[1]]),
                 jt: bytes[2],
                 jf: bytes[3],
                 k: u32::from_ne_bytes([bytes[4], bytes[5], bytes[6], bytes[7]]),
             };
-            let mut filter: Vec<libc::sock_filter> = bytes.chunks_exact(8).map(instruction).collect();
+            let mut filter: Vec<libc::sock_filter> = bytes.as_chunks::<8>().0.iter().map(instruction).collect();
             let program = libc::sock_fprog { len: filter.len().try_into().unwrap(), filter: filter.as_mut_ptr() };
             // SAFETY: the kernel copies the program, which outlives the call.
             let set = unsafe {

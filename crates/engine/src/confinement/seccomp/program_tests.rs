@@ -23,7 +23,7 @@ fn run(program: &[Instruction], architecture: u32, number: u32, arguments: [u64;
         words.extend([argument as u32, (argument >> 32) as u32]);
     }
     let program = bytes(program);
-    let program: Vec<&[u8]> = program.chunks_exact(8).collect();
+    let (program, _) = program.as_chunks::<8>();
     let (mut accumulator, mut next) = (0_u32, 0_usize);
     for step in 1.. {
         let instruction = program[next];

@@ -278,7 +278,7 @@ fn receiver_in_tls(place: &Path) -> (std::path::PathBuf, tokio_rustls::TlsAccept
     let path = place.join("ca.pem");
     fs::write(&path, made.cert.pem()).unwrap();
     let key = rustls::pki_types::PrivateKeyDer::try_from(made.signing_key.serialize_der()).unwrap();
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = stack_tls::provider();
     let config = rustls::ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .unwrap()

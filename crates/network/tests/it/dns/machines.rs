@@ -261,7 +261,7 @@ fn answers(query: &Message, manner: Behaviour, own: Ipv4Addr, limit: usize) -> V
         (_, "www.example.org.", _) => response.authorities.push(authority()),
         (_, "big.example.org.", RecordType::TXT) => {
             for part in 0..20 {
-                let text = TXT::new(vec![format!("{part} {}", "x".repeat(200))]);
+                let text = TXT::try_new(std::iter::once(format!("{part} {}", "x".repeat(200)).into_bytes())).unwrap();
                 response.answers.push(Record::from_rdata(name.clone(), 60, RData::TXT(text)));
             }
         }

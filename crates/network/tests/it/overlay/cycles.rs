@@ -8,7 +8,7 @@ use std::net::IpAddr;
 
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom as _;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use stack_network::overlay::Reconciled;
 use stack_oci::Protocol;
 
