@@ -117,8 +117,8 @@ fn compile_policy(text: &Path, directory: &Path, compiled: &Path) {
     succeed(&mut compiler);
 }
 
-/// Packages the contents of `bin` as two Debian releases, `stack_1.deb` and `stack_2.deb`. The first has the name of the
-/// packages before 0.4.
+/// Packages the contents of `bin` as two Debian releases, `stack_1.deb` and `stack_2.deb`. The first has the name and the
+/// `prerm` of the packages before 0.4.
 fn make_packages(content: &Path, script: &Path) {
     let (programs, pages) = (content.join("bin"), content.join("pages"));
     succeed(Command::new(programs.join("stack")).arg("pages").arg(&pages));
@@ -140,6 +140,8 @@ fn make_packages(content: &Path, script: &Path) {
     let control = fs::read_to_string(tree.join("DEBIAN/control")).expect("read");
     let control = control.replace("stack-orchestrator\nReplaces: stack\nConflicts: stack,", "stack\nConflicts:");
     fs::write(tree.join("DEBIAN/control"), control).expect("written");
+    let prerm = "#!/bin/sh\n[ \"$1\" != remove ] || systemctl disable -q --now stackd.service\n";
+    fs::write(tree.join("DEBIAN/prerm"), prerm).expect("written");
     succeed(Command::new("dpkg-deb").args(["-Znone", "--build"]).args([&tree, &first]));
     fs::remove_dir_all(pages).expect("removed");
 }
