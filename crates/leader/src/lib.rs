@@ -6,6 +6,7 @@ pub mod backups;
 pub mod conversion;
 pub mod images;
 pub mod liveness;
+pub mod standby;
 pub mod upgrade;
 
 use stack_model::{Milliseconds, Timestamp};

@@ -70,6 +70,7 @@ pub struct AnonymousMount {
 
 #[derive(Debug, Clone, Deserialize)]
 pub struct Standby {
+    pub node: Option<String>,
     /// Milliseconds since the epoch.
     pub taken_at: Option<u64>,
     #[serde(default)]

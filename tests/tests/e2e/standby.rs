@@ -221,3 +221,60 @@ fn an_image_volume_within_a_protected_volume_is_a_problem_until_it_is_declared()
     }
     cluster.down();
 }
+
+#[test]
+fn a_drill_switches_to_the_standby_host_and_back_without_loss() {
+    let cluster = cluster(3, 1, &[]);
+    let rejection = |name| {
+        let output = cluster.stack(&["volume", "failover", name]);
+        assert!(!output.status.success(), "{}", text(&output));
+        text(&output)
+    };
+    cluster.stack_ok(&["deploy", &cluster.file("shop.yml", &FILE.replace(", x-stack-standby: {every: 1s}", ""))]);
+    assert!(rejection("shop_rows").contains("x-stack-standby") && rejection("shop_row").contains("shop_row"));
+
+    // The copy lacks most rows.
+    cluster.stack_ok(&["deploy", &cluster.file("shop.yml", &FILE.replace("every: 1s", "every: 1h"))]);
+    let hosts = [home(&cluster), wait_for_standby(&cluster, "shop_rows", Timestamp(0))];
+    for [from, to] in [[&hosts[0], &hosts[1]], [&hosts[1], &hosts[0]]] {
+        let written = wait_for_rows(&cluster, from, rows(&cluster, from, "shop_rows") + 50);
+        cluster.stack_ok(&["volume", "failover", "shop_rows"]);
+        assert_eq!(home(&cluster), *to);
+        assert_eq!(volume(&cluster, "shop_rows")["standby"]["node"], **from);
+        let found = cluster.stack_ok(&["exec", "shop/db", "cat", "/tmp/found"]);
+        assert!(found.split_whitespace().all(|count| count.parse::<usize>().unwrap() >= written), "{found} {written}");
+    }
+
+    cluster.stack_ok(&["node", "drain", &hosts[1]]);
+    assert!(rejection("shop_rows").contains("no other host is active"));
+    assert_eq!(home(&cluster), hosts[0]);
+    cluster.down();
+}
+
+#[test]
+fn a_host_with_room_takes_over_the_copy_of_a_full_one() {
+    let cluster = cluster(3, 1, &[]);
+    let file = FILE.replace("node.role == worker", "node.labels.db == yes");
+    for host in ["node1", "node2"] {
+        cluster.stack_ok(&["node", "label", host, "db=yes"]);
+    }
+    crate::disk::give_small_disk(&cluster, "node2");
+    cluster.stack_ok(&["node", "pause", "node2"]);
+    cluster.stack_ok(&["deploy", &cluster.file("shop.yml", &file)]);
+    cluster.stack_ok(&["node", "activate", "node2"]);
+    assert_eq!(wait_for_standby(&cluster, "shop_rows", now()), "node2");
+
+    let _filler = crate::disk::fill_to(&cluster, "node2", 93);
+    cluster.wait("the problem", || {
+        let standby = volume(&cluster, "shop_rows")["standby"].clone();
+        standby["problem"].as_str().filter(|problem| problem.contains("nearly full")).map(drop).ok_or(standby.clone())
+    });
+    cluster.stack_ok(&["node", "label", "node3", "db=yes"]);
+    assert_eq!(wait_for_standby(&cluster, "shop_rows", now()), "node3");
+    let old = volumes(&cluster, "node2").join(".standby/shop_log");
+    cluster.wait("the end of the old copy and of the problem", || {
+        let standby = volume(&cluster, "shop_rows")["standby"].clone();
+        if old.exists() || !standby["problem"].is_null() { Err(standby) } else { Ok(()) }
+    });
+    cluster.down();
+}

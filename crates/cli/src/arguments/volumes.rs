@@ -57,7 +57,15 @@ pub enum VolumeCommand {
         #[arg(long, default_value = "2s", value_parser = humantime::parse_duration, value_name = "TIME")]
         stable: Duration,
     },
-    /// Fail over to the standby copy of a volume whose host is lost; writes since its last update are lost
+    /// Switch a volume with its tasks to the host of its standby copy, without losing a write
+    Failover {
+        /// Full name; `STACK_KEY` in a stack
+        name: String,
+        /// Timeout for the tasks to be ready there, and then for a new standby copy
+        #[arg(long, default_value = "5m", value_parser = humantime::parse_duration, value_name = "TIME")]
+        timeout: Duration,
+    },
+    /// Continue with the standby copy of a volume whose host is lost; writes since its last update are lost
     Promote {
         /// Full name; `STACK_KEY` in a stack
         name: String,

@@ -73,6 +73,7 @@ mod upload;
 pub mod version;
 pub mod volume;
 mod volume_data;
+mod volume_failover;
 mod volume_jobs;
 mod volume_standby;
 mod volume_tasks;

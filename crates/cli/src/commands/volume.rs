@@ -10,7 +10,7 @@ use stack_api::{Client, routes};
 use crate::arguments::VolumeCommand;
 use crate::commands::volume_jobs::VolumeJobs;
 use crate::commands::volume_tasks::TaskTimeouts;
-use crate::commands::{volume_data, volume_standby};
+use crate::commands::{volume_data, volume_failover, volume_standby};
 use crate::failure::{ExitCode, Failure};
 use crate::lookup;
 use crate::output;
@@ -74,6 +74,9 @@ pub async fn run(session: &Session, command: VolumeCommand) -> Result<ExitCode, 
                 (!detach).then_some(TaskTimeouts { timeout, stable }),
             )
             .await;
+        }
+        VolumeCommand::Failover { name, timeout } => {
+            return volume_failover::failover(&session.client()?, &name, timeout).await;
         }
         VolumeCommand::Promote { name, node } => return volume_standby::promote(&session.client()?, &name, node).await,
         VolumeCommand::Rm { name, node } => {

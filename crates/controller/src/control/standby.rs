@@ -4,13 +4,15 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use stack_api::standby::{OfferRoundRequest, ReceiveRoundRequest, ReleaseStandbyRequest, RoundMode};
-use stack_api::{ErrorBody, routes};
+use stack_api::{ErrorBody, ErrorCode, routes};
 use stack_faults::Backoff;
+use stack_leader::standby::{FullDisks, StandbyStep, steps};
 use stack_model::{Milliseconds, NodeId};
 use stack_planner::volumes::inventory;
 use stack_planner::volumes::moves::VolumeChange;
-use stack_planner::volumes::standby::{Group, StandbyStep, steps};
+use stack_planner::volumes::standby::Group;
 use stack_planner::{Command, State};
 
 use super::Control;
@@ -49,14 +51,16 @@ fn backoff(failures: u32) -> Duration {
 #[derive(Default)]
 pub(super) struct Standbys {
     jobs: Jobs<StandbyStep>,
+    full: Arc<Mutex<FullDisks>>,
 }
 
 impl Step for Standbys {
     async fn pass(&mut self, control: &Control, state: Arc<State>) -> Pass {
-        self.jobs.reconcile(steps(&state, control.inner.store.time()), |step| {
-            let control = control.clone();
+        let desired = steps(&state, &self.full.lock(), control.inner.store.time());
+        self.jobs.reconcile(desired, |step| {
+            let (control, full) = (control.clone(), Arc::clone(&self.full));
             async move {
-                control.run_standby_step(step).await;
+                control.run_standby_step(step, &full).await;
                 // The step remains desired until its host reports the result.
                 std::future::pending().await
             }
@@ -70,9 +74,9 @@ impl Step for Standbys {
 }
 
 impl Control {
-    async fn run_standby_step(self, step: StandbyStep) {
+    async fn run_standby_step(self, step: StandbyStep, full: &Mutex<FullDisks>) {
         match step {
-            StandbyStep::Update { group, target } => self.update_standby(&group, target).await,
+            StandbyStep::Update { group, target } => self.update_standby(&group, target, full).await,
             StandbyStep::Release { node, name, copy, keep_data } => {
                 let request = ReleaseStandbyRequest { copy, keep_data };
                 for failures in 1.. {
@@ -87,7 +91,7 @@ impl Control {
         }
     }
 
-    async fn update_standby(&self, group: &Group, to: NodeId) {
+    async fn update_standby(&self, group: &Group, to: NodeId, full: &Mutex<FullDisks>) {
         let (state, every) = (self.inner.store.state(), group.spec.every.to_duration());
         let is_recent = |name: &String| {
             let found = stack_planner::volumes::standby::copies(&state, name).find(|found| found.node == to)?;
@@ -115,6 +119,7 @@ impl Control {
             match self.round(Round { volumes, from, to, mode, interval, generation: None }).await {
                 Ok(()) => {
                     (failures, wait) = (0, every.saturating_sub(start.elapsed()).max(MIN_GAP));
+                    full.lock().note_success(&group.name, to);
                     self.note_standby_problem(&group.name, None).await;
                 }
                 Err(error) => {
@@ -124,6 +129,9 @@ impl Control {
                     if failures >= FAILURES_UNTIL_PROBLEM {
                         // Each attempt may pause the service.
                         wait = wait.max(every.min(MAX_BACKOFF));
+                        if error.code == ErrorCode::Unprocessable {
+                            full.lock().note_failure(&group.name, to, self.inner.store.time());
+                        }
                         self.note_standby_problem(&group.name, Some(error.message)).await;
                     }
                 }

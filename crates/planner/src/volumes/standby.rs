@@ -1,7 +1,4 @@
-//! Pure. Standby copies: their placement, cleanup and promotion.
-//!
-//! The only record of a copy in the state is its host's report. A complete copy is deleted only while its volumes are
-//! on a host that is up.
+//! Pure. Standby copies: their groups, placement and promotion. The only record of a copy in the state is its host's report.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -55,26 +52,6 @@ pub struct Found<'a> {
     pub copy: &'a StandbyCopy,
 }
 
-/// A job that the leader runs for as long as the state requires it.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum StandbyStep {
-    /// Update a copy at its interval.
-    Update {
-        group: Group,
-        /// The host of the copy.
-        target: NodeId,
-    },
-    /// Release a copy that is no longer needed.
-    Release {
-        node: NodeId,
-        name: String,
-        /// The copy as last reported. The host does not release a copy that has changed since.
-        copy: StandbyCopy,
-        /// The copy may be the last one of its data, so convert it to ordinary volumes instead of deleting it.
-        keep_data: bool,
-    },
-}
-
 fn is_copied(volume: &VolumeSpec) -> bool {
     !volume.start_empty && !volume.driver_options.contains_key("device")
 }
@@ -123,7 +100,8 @@ fn copied<'a>(state: &State, service: &'a Service, slot: Slot) -> impl Iterator<
 }
 
 /// Whether several nodes have their own data of a volume, so that no standby copy can stand for it.
-fn is_per_host(state: &State, name: &str) -> bool {
+#[must_use]
+pub fn is_per_host(state: &State, name: &str) -> bool {
     homes(state, name).len() > 1
 }
 
@@ -159,7 +137,8 @@ pub fn groups(state: &State) -> Vec<Group> {
 }
 
 /// Whether a copy belongs to the recorded volume. A volume with the same name but a different id holds different data.
-fn is_of_record(state: &State, name: &str, copied: &VolumeIdentity) -> bool {
+#[must_use]
+pub fn is_of_record(state: &State, name: &str, copied: &VolumeIdentity) -> bool {
     source(state, name).is_some_and(|node| {
         let expected = inventory::expected(state, name, node);
         expected.id.is_none() || expected.id == copied.id
@@ -181,6 +160,10 @@ pub fn newest<'a>(state: &'a State, volume: &'a str) -> Option<Found<'a>> {
     copies(state, volume).max_by_key(|found| (state.is_up(found.node), found.taken_at))
 }
 
+const fn knows_standbys(node: &Node) -> bool {
+    node.description.protocol >= PROTOCOL_0_3
+}
+
 impl Group {
     /// The copy that a node has reported.
     #[must_use]
@@ -188,14 +171,15 @@ impl Group {
         state.standbys.get(&node)?.get(&self.name)
     }
 
-    /// Selects the host for the copy. The choice is stable as long as that host is usable, even across a reboot.
-    ///
-    /// # Errors
-    /// Returns a human-readable reason if no host is suitable.
-    pub fn target(&self, state: &State, now: Timestamp) -> Result<NodeId, &'static str> {
-        let knows = |node: &Node| node.description.protocol >= PROTOCOL_0_3;
-        if !state.controllers_support(PROTOCOL_0_3) || !state.nodes.get(&self.source).is_some_and(knows) {
-            return Err("its host or a controller runs an older release");
+    fn is_supported(&self, state: &State) -> bool {
+        state.controllers_support(PROTOCOL_0_3) && state.nodes.get(&self.source).is_some_and(knows_standbys)
+    }
+
+    /// The hosts that can keep the copy, the best one first. It stays the best as long as it is usable, even across a reboot.
+    #[must_use]
+    pub fn candidates(&self, state: &State, now: Timestamp) -> Vec<NodeId> {
+        if !self.is_supported(state) {
+            return Vec::new();
         }
         let services: Vec<_> = self.volumes.iter().flat_map(|name| volumes::services(state, name)).collect();
         let is_usable = |node: &&Node| {
@@ -205,23 +189,26 @@ impl Group {
                 (Some(_), Readiness::Down) => now < node.readiness_since + RETURN,
             };
             let may_run = || services.iter().all(|(_, service, _)| schedule::matches_constraints(node, &service.spec));
-            node.id != self.source && knows(node) && is_available && may_run()
+            node.id != self.source && knows_standbys(node) && is_available && may_run()
         };
         // The hash spreads the groups over the hosts, and is stable while a first round starts.
         let rank = |node: &&Node| {
             let taken_at = self.copy_on(state, node.id).map(|copy| copy.taken_at);
             (taken_at, Digest::of(format!("{} {}", self.name, node.id).as_bytes()))
         };
-        let best = state.nodes.values().filter(is_usable).max_by_key(rank);
-        best.map(|node| node.id).ok_or("no other host is active and matches the placement constraints of its services")
+        let mut usable: Vec<&Node> = state.nodes.values().filter(is_usable).collect();
+        usable.sort_by_cached_key(rank);
+        usable.into_iter().rev().map(|node| node.id).collect()
     }
 
     /// A human-readable description of the copy's problem, if any.
     #[must_use]
     pub fn problem(&self, state: &State, now: Timestamp) -> Option<String> {
-        let target = match self.target(state, now) {
-            Ok(target) => target,
-            Err(reason) => return Some(reason.to_owned()),
+        if !self.is_supported(state) {
+            return Some("its host or a controller runs an older release".to_owned());
+        }
+        let Some(&target) = self.candidates(state, now).first() else {
+            return Some("no other host is active and matches the placement constraints of its services".to_owned());
         };
         if let Some(down) = [self.source, target].into_iter().find(|node| !state.is_up(*node)) {
             return Some(format!("{} is down", node_name(state, down)));
@@ -257,74 +244,6 @@ pub fn status(state: &State, now: Timestamp) -> BTreeMap<String, Option<String>>
         status.extend(group.volumes.into_iter().map(|name| (name, problem.clone())));
     }
     status
-}
-
-/// Whether a host that is up has the data of a volume.
-fn is_available(state: &State, name: &str) -> bool {
-    state
-        .volumes
-        .get(name)
-        .zip(source(state, name))
-        .is_some_and(|(home, node)| home.promotion().is_none() && !inventory::is_lost(state, name, node))
-}
-
-/// Whether the host of the volume that was copied is down. Replicas may have continued on another, empty one.
-fn is_original_lost(state: &State, name: &str, copied: &VolumeIdentity) -> bool {
-    inventory::copies(state, name)
-        .any(|(node, copy)| !state.is_up(node) && !copy.outdated && copy.identity.id == copied.id)
-}
-
-/// The pending steps for all standby copies.
-#[must_use]
-pub fn steps(state: &State, now: Timestamp) -> Vec<StandbyStep> {
-    // The records may be older than the copies.
-    if reconciliation::awaited_hosts(state).is_some() {
-        return Vec::new();
-    }
-    let with_target = |group: Group| {
-        let target = group.target(state, now).ok();
-        (group, target)
-    };
-    let groups: Vec<(Group, Option<NodeId>)> = groups(state).into_iter().map(with_target).collect();
-    let is_moving = |name: &str| state.volumes.get(name).is_some_and(|home| home.moving().is_some());
-    let mut steps = Vec::new();
-    for (group, target) in &groups {
-        let is_ready = group.volumes.iter().all(|name| is_available(state, name) && !is_moving(name));
-        if let Some(target) = target.filter(|target| is_ready && state.is_up(*target)) {
-            // The next round would delete such a volume from the copy.
-            let would_shrink = |copy: &&StandbyCopy| {
-                copy.taken_at.is_some() && copy.volumes.keys().any(|name| is_per_host(state, name))
-            };
-            steps.push(match group.copy_on(state, target).filter(would_shrink).cloned() {
-                Some(copy) => StandbyStep::Release { node: target, name: group.name.clone(), copy, keep_data: true },
-                None => StandbyStep::Update { group: group.clone(), target },
-            });
-        }
-    }
-    let is_replaced = |volume: &String| {
-        groups.iter().filter(|(group, _)| group.volumes.contains(volume)).all(|(group, target)| {
-            copies(state, volume).any(|found| Some(found.node) == *target && found.name == group.name)
-        })
-    };
-    for (node, copies) in state.standbys.iter().filter(|(node, _)| state.is_up(**node)) {
-        for (name, copy) in copies {
-            let is_promoted =
-                |volume: &String| state.volumes.get(volume).is_some_and(|home| home.promotion().is_some());
-            let is_target = groups.iter().any(|(group, target)| group.name == *name && *target == Some(*node));
-            if is_target || is_moving(name) || copy.volumes.keys().any(is_promoted) {
-                continue;
-            }
-            let complete = copy.volumes.iter().filter(|_| copy.taken_at.is_some());
-            let (recorded, orphans): (Vec<_>, Vec<_>) = complete.partition(|(name, id)| is_of_record(state, name, id));
-            if recorded.iter().all(|(name, _)| is_available(state, name) && is_replaced(name)) {
-                let keep_data = !orphans.is_empty()
-                    || recorded.iter().any(|(name, copied)| is_original_lost(state, name, copied))
-                    || recorded.iter().any(|(name, _)| is_per_host(state, name));
-                steps.push(StandbyStep::Release { node: *node, name: name.clone(), copy: copy.clone(), keep_data });
-            }
-        }
-    }
-    steps
 }
 
 /// The copy that a promotion would use: the one on `node`, or the newest.

@@ -3,13 +3,14 @@
 use std::collections::BTreeMap;
 
 use stack_impact::removal::loss;
+use stack_leader::standby::{FullDisks, StandbyStep, steps};
 use stack_model::inventory::{Inventory, StandbyCopy, VolumeIdentity};
 use stack_model::spec::{StandbySpec, VolumeSpec};
 use stack_model::{Availability, Milliseconds, NodeId, Readiness, Report};
 use stack_planner::Command;
 use stack_planner::plan::volume_steps::{self, VolumeStep};
 use stack_planner::volumes::moves::VolumeChange;
-use stack_planner::volumes::standby::{StandbyStep, of_promotion, status, steps};
+use stack_planner::volumes::standby::{of_promotion, status};
 use stack_testkit::cluster::{Cluster, node};
 use stack_testkit::specs::service;
 
@@ -42,7 +43,7 @@ fn deploy(cluster: &mut Cluster, has_standby: bool) {
 }
 
 fn target(cluster: &Cluster) -> Option<NodeId> {
-    steps(&cluster.state, cluster.state.time).into_iter().find_map(|step| match step {
+    steps(&cluster.state, &FullDisks::default(), cluster.state.time).into_iter().find_map(|step| match step {
         StandbyStep::Update { group, target } => {
             assert!(group.volumes.iter().eq(VOLUMES), "the volumes of a task are copied together");
             Some(target)
@@ -57,7 +58,7 @@ fn released(cluster: &Cluster) -> Vec<(NodeId, bool)> {
         StandbyStep::Release { node, keep_data, .. } => Some((node, keep_data)),
         StandbyStep::Update { .. } => None,
     };
-    steps(&cluster.state, cluster.state.time).into_iter().filter_map(release).collect()
+    steps(&cluster.state, &FullDisks::default(), cluster.state.time).into_iter().filter_map(release).collect()
 }
 
 /// The numbers of the volume's node and of the node with a complete copy.
@@ -243,5 +244,22 @@ fn a_volume_that_a_reader_splits_off_keeps_its_last_copy_and_is_reported() {
     let problem = status(&cluster.state, cluster.state.time).remove("shop_rows").flatten();
     assert!(problem.is_some_and(|text| text.starts_with("its services have different data")));
     report(&mut cluster, node(standby), Inventory::default());
-    assert!(matches!(steps(&cluster.state, cluster.state.time)[..], [StandbyStep::Update { .. }]));
+    assert!(matches!(
+        steps(&cluster.state, &FullDisks::default(), cluster.state.time)[..],
+        [StandbyStep::Update { .. }]
+    ));
+}
+
+#[test]
+fn a_full_host_keeps_its_copy_until_another_one_has_a_complete_copy() {
+    let (mut cluster, home, standby) = protected();
+    let (other, mut full) = (node(6 - home - standby), FullDisks::default());
+    full.note_failure(VOLUMES[0], node(standby), cluster.state.time);
+    let before = steps(&cluster.state, &full, cluster.state.time);
+    assert!(matches!(before[..], [StandbyStep::Update { target, .. }] if target == other), "{before:?}");
+
+    cluster.state.time = cluster.state.time + Milliseconds::from_seconds(1);
+    report_copy(&mut cluster, other);
+    assert_eq!(target(&cluster), Some(other), "also for a new leader");
+    assert_eq!(released(&cluster), [(node(standby), false)]);
 }

@@ -409,6 +409,7 @@ impl Generator {
                 choices
             }
             Theme::OneOff => vec![Action::RunJob { service }, Action::RunOnce { service }],
+            Theme::Move if seldom && self.features.contains(&Feature::Standby) => vec![Action::Failover { volume }],
             Theme::Move => vec![Action::Move { volume, to }],
             Theme::Restore if often => vec![Action::Restore { volume, to }],
             Theme::Restore => vec![Action::BackUp { volume }],

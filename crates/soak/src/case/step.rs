@@ -87,6 +87,9 @@ pub enum Action {
         volume: usize,
         to: Option<usize>,
     },
+    Failover {
+        volume: usize,
+    },
     Promote {
         volume: usize,
     },
@@ -232,6 +235,7 @@ impl Action {
             Self::Restore { .. } => vec!["volume restore"],
             Self::RunBackup { .. } => vec!["backup run"],
             Self::RestoreBackup { .. } => vec!["backup restore"],
+            Self::Failover { .. } => vec!["volume failover"],
             Self::Promote { .. } => vec!["volume promote"],
             Self::Forget { .. } => vec!["volume forget"],
             Self::RemoveVolume { .. } => vec!["volume rm"],

@@ -125,6 +125,7 @@ impl Operator<'_> {
             Action::Restore { volume, to } => self.restore(*volume, *to, pace),
             Action::RunBackup { volume } => self.run_backup(*volume, pace),
             Action::RestoreBackup { volume, to } => self.restore_backup(*volume, *to, pace),
+            Action::Failover { volume } => self.fail_over(*volume, pace),
             Action::Promote { volume } => self.promote(*volume, pace),
             Action::Forget { volume } => self.forget(*volume, pace),
             Action::RemoveVolume { volume, one_host } => self.remove_volume(*volume, *one_host, pace),

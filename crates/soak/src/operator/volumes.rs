@@ -122,6 +122,16 @@ impl Operator<'_> {
         if is_done || to.is_none() { Ok(()) } else { self.restore_backup(index, None, pace) }
     }
 
+    pub(super) fn fail_over(&mut self, index: usize, pace: Pace) -> io::Result<()> {
+        let Some(Volume { name, standby, .. }) = self.volume(index, |volume| volume.standby.is_some())? else {
+            return Ok(());
+        };
+        // After a fault or another command, the copy may change its host before this one looks.
+        let host = standby.and_then(|standby| standby.node).filter(|_| self.is_calm);
+        let claim = host.map(|host| Claim::VolumeOn { volume: name.clone(), host });
+        self.issue(Request::new("volume failover", name).claiming(claim), pace).map(drop)
+    }
+
     pub(super) fn promote(&mut self, index: usize, pace: Pace) -> io::Result<()> {
         let Some(Volume { name, standby, .. }) = self.volume(index, |volume| volume.standby.is_some())? else {
             return Ok(());

@@ -1,10 +1,11 @@
 //! Standby copies. Checks that a promotion loses only the rows that its copy lacks, and that no copy is deleted while
 //! the volume is lost.
 
+use stack_leader::standby::{FullDisks, StandbyStep, steps};
 use stack_model::NodeId;
 use stack_planner::Command;
 use stack_planner::volumes::moves::VolumeChange;
-use stack_planner::volumes::standby::{self, Group, Promotion, StandbyStep};
+use stack_planner::volumes::standby::{self, Group, Promotion};
 
 use super::world::World;
 use crate::fake_host::{FakeStandby, FakeVolume};
@@ -24,7 +25,13 @@ impl World {
 
     /// The leader executes some pending steps for standby copies.
     pub(super) fn standbys_follow(&mut self) -> Result<(), String> {
-        for step in standby::steps(&self.state, self.state.time) {
+        let mut full = FullDisks::default();
+        for group in standby::groups(&self.state) {
+            for (node, _) in self.hosts.iter().filter(|(_, host)| host.host.problem.disk_is_full) {
+                full.note_failure(&group.name, *node, self.state.time);
+            }
+        }
+        for step in steps(&self.state, &full, self.state.time) {
             if self.dice.chance(60) {
                 continue;
             }
