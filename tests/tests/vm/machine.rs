@@ -203,7 +203,9 @@ impl Machine {
         };
         let mut child = stack_testenv::command("qemu-system-x86_64")
             // Use software emulation, which behaves the same everywhere, including inside another VM.
-            .args(["-machine", "q35", "-accel", "tcg,thread=multi", "-cpu", PROCESSOR, "-smp", "2", "-m", "1024"])
+            // With a thread for each CPU, QEMU can keep its translation of the `int3` that the kernel writes while it patches a
+            // static key. Every CPU that gets there then loops for ever.
+            .args(["-machine", "q35", "-accel", "tcg,thread=single", "-cpu", PROCESSOR, "-smp", "2", "-m", "1024"])
             .args(["-nodefaults", "-no-user-config", "-display", "none", "-serial", "stdio", "-nic", "none"])
             .arg("-kernel")
             .arg(self.guest.join("vmlinuz"))
