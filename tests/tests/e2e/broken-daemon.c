@@ -9,6 +9,10 @@ int main(int count, char **arguments) {
         printf("{\"version\": \"%s\", \"protocol\": %d, \"oldest_protocol\": %d}", VERSION, PROTOCOL, OLDEST);
         return CHECK;
     }
+    if (count > 1 && strcmp(arguments[1], "--version") == 0) {
+        printf("stackd %s\n", VERSION);
+        return 0;
+    }
     signal(SIGTERM, SIG_IGN);
     while (HANGS) pause();
     return 2;
