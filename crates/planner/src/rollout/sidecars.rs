@@ -177,10 +177,16 @@ pub(crate) fn plan(state: &State, key: &ServiceKey, service: &Service, plan: &mu
 /// Stops each group only once. A service that is no longer a sidecar stops its old tasks, and their partner may do the same.
 pub(crate) fn merge_stops(state: &State, plan: &mut Plan) {
     let mut stopped = BTreeSet::new();
-    plan.changes.retain_mut(|change| {
-        let Change::StopTask { stop } = change else { return true };
-        let partner = state.tasks.get(stop).and_then(|task| partner_task(state, task)).filter(|task| task.is_active());
-        *stop = partner.map_or(*stop, |partner| partner.id);
-        stopped.insert(*stop)
+    let partner_of = |task| partner_task(state, task).filter(|partner| partner.is_active());
+    plan.changes.retain_mut(|change| match change {
+        Change::StopTask { stop } => {
+            *stop = state.tasks.get(stop).and_then(partner_of).map_or(*stop, |partner| partner.id);
+            stopped.insert(*stop)
+        }
+        // A sidecar follows its partner's stop only after the entry, so the next plan forgets it.
+        Change::ForgetTask { task } => {
+            state.tasks.get(task).filter(|task| task.is_active()).and_then(partner_of).is_none()
+        }
+        _ => true,
     });
 }

@@ -115,7 +115,7 @@ fn play_sidecars(has_operator: bool, failed_seeds: &[u64]) {
 
 #[test]
 fn sidecars_stay_with_their_partners_while_networks_grow() {
-    play_sidecars(false, &[52, 62]);
+    play_sidecars(false, &[52, 62, 99]);
 }
 
 #[test]
