@@ -163,6 +163,7 @@ impl World {
 
     /// Follows the hints of tasks that are pending because of the operator's own commands.
     pub(super) fn follow_hints(&mut self) -> Result<(), String> {
+        self.repeat_promotions()?;
         self.give_up_lost_volumes()?;
         if self.state.services.keys().any(|key| self.state.is_placeholder(key)) {
             self.deploy_data()?;

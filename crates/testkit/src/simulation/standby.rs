@@ -5,7 +5,7 @@ use stack_leader::standby::{FullDisks, StandbyStep, steps};
 use stack_model::NodeId;
 use stack_planner::Command;
 use stack_planner::volumes::moves::VolumeChange;
-use stack_planner::volumes::standby::{self, Group, Promotion};
+use stack_planner::volumes::standby::{self, Found, Group, Promotion};
 
 use super::world::World;
 use crate::fake_host::{FakeStandby, FakeVolume};
@@ -82,6 +82,18 @@ impl World {
                 if let Some(rows) = self.disks.rows.get_mut(&name) {
                     *rows = copy.volumes.get(&name).map_or(0, |volume| volume.rows).min(*rows);
                 }
+            }
+        }
+        Ok(())
+    }
+
+    /// The operator repeats the promotions that a restore has cancelled, as their tasks ask. That may lose no further row.
+    pub(super) fn repeat_promotions(&mut self) -> Result<(), String> {
+        for (name, generation) in self.disks.promotions.clone() {
+            let Ok(Found { node, .. }) = standby::promotable(&self.state, &name, None) else { continue };
+            let expected = stack_planner::volumes::inventory::expected(&self.state, &name, node);
+            if expected.id.is_none() && expected.generation == generation {
+                self.must(Command::ChangeVolume { name, change: VolumeChange::Promote { node } })?;
             }
         }
         Ok(())

@@ -120,7 +120,7 @@ fn sidecars_stay_with_their_partners_while_networks_grow() {
 
 #[test]
 fn no_operator_command_loses_a_row_of_a_sidecar() {
-    play_sidecars(true, &[61, 63, 83, 128]);
+    play_sidecars(true, &[61, 63, 83, 89, 128]);
 }
 
 #[test]
