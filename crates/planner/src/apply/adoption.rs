@@ -73,6 +73,7 @@ pub(super) fn reconcile(state: &mut State, host: HostState) -> bool {
     reconciliation::dismiss(state, node);
     runs::settle_rollbacks(state, &late);
     behind_standbys(state).into_iter().for_each(|task| lose(state, task));
+    unstarted_with_awaited_data(state, node).into_iter().for_each(|task| lose(state, task));
     true
 }
 
@@ -158,6 +159,16 @@ fn behind_standbys(state: &State) -> Vec<TaskId> {
         })
     });
     behind.map(|task| task.id).collect()
+}
+
+/// The tasks of the backup that have yet to start on this node. Like new ones, they must wait for hosts that may have newer data.
+fn unstarted_with_awaited_data(state: &State, node: NodeId) -> Vec<TaskId> {
+    let waits = |task: &&Task| {
+        let service = state.services.get(&task.service).filter(|one| !one.is_sidecar() && !one.spec.mode.is_job());
+        service.is_some_and(|service| reconciliation::awaits_volume(state, &task.service, service, task.slot).is_some())
+    };
+    let tasks = state.tasks_on(node).filter(|_| state.controllers_support(PROTOCOL_0_4));
+    tasks.filter(|task| task.is_active() && task.status.container.is_none()).filter(waits).map(|task| task.id).collect()
 }
 
 fn is_running(assigned: &AssignedTask, status: &TaskStatus) -> bool {
