@@ -167,8 +167,12 @@ fn unstarted_with_awaited_data(state: &State, node: NodeId) -> Vec<TaskId> {
         let service = state.services.get(&task.service).filter(|one| !one.is_sidecar() && !one.spec.mode.is_job());
         service.is_some_and(|service| reconciliation::awaits_volume(state, &task.service, service, task.slot).is_some())
     };
+    // A host that has rebooted also starts a task that is still draining.
+    let would_start = |task: &&Task| {
+        (task.is_active() && task.status.container.is_none()) || (task.draining.is_some() && task.status.pid.is_none())
+    };
     let tasks = state.tasks_on(node).filter(|_| state.controllers_support(PROTOCOL_0_4));
-    tasks.filter(|task| task.is_active() && task.status.container.is_none()).filter(waits).map(|task| task.id).collect()
+    tasks.filter(would_start).filter(waits).map(|task| task.id).collect()
 }
 
 fn is_running(assigned: &AssignedTask, status: &TaskStatus) -> bool {
