@@ -39,6 +39,11 @@ await inBrowser(async (page) => {
   await page.goto(url);
   await see(page, "Nothing is wrong");
   assert.ok(!page.url().includes("token"));
+  // Before hosts come and go: Chromium aborts its requests when a network interface changes.
+  const stranger = await otherBrowser(page);
+  await stranger.goto(url);
+  await see(stranger, "this link was used already");
+  await stranger.close();
 
   await shop("dbb", "--detach", "--message", "Move the database");
   await see(page, /release \d+ of shop failed/);
@@ -97,9 +102,6 @@ await inBrowser(async (page) => {
   await dev("restart", "node2");
   await page.getByText("No quorum:").waitFor({ state: "hidden" });
 
-  const stranger = await otherBrowser(page);
-  await stranger.goto(url);
-  await see(stranger, "this link was used already");
   stopConsoles();
   await see(page, "Disconnected:");
 });
