@@ -879,3 +879,23 @@ fn a_stranded_volume_of_a_replica_names_a_service_with_that_replica() {
     report(&mut cluster, other, holding(other, "shop_y.2", 1));
     assert_eq!(Vec::from_iter(copies::stranded(&cluster.state).map(|found| found.service)), [&key("shop/db")]);
 }
+
+#[test]
+fn after_a_restore_an_unstarted_task_waits_for_hosts_that_may_have_newer_data() {
+    let mut cluster = deployed(shop([("db", mounting("db:1", &["x"]))]));
+    let home = number_of(&cluster, "shop/db");
+    cluster.deploy(shop([("db", mounting("db:2", &["x"]))]));
+    cluster.decide();
+    assert!(cluster.active("shop/db").iter().any(|task| task.held));
+    let backup = cluster.state.clone();
+    let lost = crate::restored_jobs::restore(&mut cluster, &backup);
+
+    crate::restored_jobs::report(&mut cluster, &lost, &[home]);
+    cluster.settle();
+    assert!(cluster.all_run_image("shop/db", "db:1"), "{:?}", cluster.active("shop/db"));
+
+    let others: Vec<u64> = (1..=3).filter(|other| *other != home).collect();
+    crate::restored_jobs::report(&mut cluster, &lost, &others);
+    cluster.settle_over_time();
+    assert!(cluster.all_run_image("shop/db", "db:2") && cluster.ready("shop/db") == 1);
+}

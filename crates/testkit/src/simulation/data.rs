@@ -179,11 +179,8 @@ impl World {
                 continue;
             }
             let generation = self.volume(node, &name).map_or(0, |volume| volume.identity.generation);
-            // A restored state may not know the promotion until the hosts have reported, and a host acts on its old
-            // assignment until the response arrives.
-            let agent = self.hosts.get(&node).and_then(|host| host.agent.as_ref());
-            let is_behind = agent.is_some_and(|agent| agent.assignment.generation < self.operator.restored_revision);
-            let is_home = homes.contains(&node) && !self.state.is_pending(node) && !is_behind;
+            // A restored state may not know the promotion until the hosts have reported.
+            let is_home = homes.contains(&node) && !self.state.is_pending(node);
             if !is_home && self.disks.promotions.get(&name).is_some_and(|promoted| generation < *promoted) {
                 // The node was partitioned during the promotion, which discarded its later writes.
                 continue;

@@ -71,13 +71,7 @@ impl World {
         let was_lost = |node: NodeId| {
             !self.state.is_up(node) || self.state.nodes.get(&node).is_some_and(|node| node.readiness_since >= last.time)
         };
-        // A restored state does not know the loss at which these two volumes diverged.
-        let is_stranded = |id: &Option<String>| self.disks.unbound.left.iter().any(|left| left.id == *id);
-        let has_diverged = self.operator.restored_revision > 0
-            && last.id != write.id
-            && is_stranded(&last.id)
-            && is_stranded(&write.id);
-        if !has_diverged && !was_lost(last.node) && !self.holder(&last).is_some_and(was_lost) {
+        if !was_lost(last.node) && !self.holder(&last).is_some_and(was_lost) {
             return Err(format!(
                 "t{} on {} starts without the rows of {place}, although no host was lost",
                 task.bits(),
