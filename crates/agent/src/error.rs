@@ -60,6 +60,8 @@ pub(crate) const fn code_of(error: &VolumeError) -> ErrorCode {
         VolumeError::InUse { .. }
         | VolumeError::Kept { .. }
         | VolumeError::Exists { .. }
+        | VolumeError::NoLease { .. }
+        | VolumeError::NotMounted { .. }
         | VolumeError::Busy { .. } => ErrorCode::Conflict,
         VolumeError::Name { .. } | VolumeError::Options { .. } => ErrorCode::BadRequest,
         VolumeError::Mount { .. } | VolumeError::Disk { .. } => ErrorCode::Internal,

@@ -22,6 +22,8 @@ pub mod session;
 pub mod usage;
 mod volumes;
 
+pub use self::volumes::failover;
+
 pub use http::Builds;
 pub use images::loaded::Loaded;
 pub use images::sharing::Sharing;

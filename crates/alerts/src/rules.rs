@@ -3,6 +3,7 @@
 mod certificates;
 mod copies;
 mod data;
+mod failover;
 mod gaps;
 mod hosts;
 mod notices;
@@ -118,6 +119,7 @@ pub fn find(state: &State, now: Timestamp) -> Vec<Finding> {
         .chain(ports::find(state))
         .chain(services::find(state, now))
         .chain(data::find(state, now))
+        .chain(failover::find(state, now))
         .chain(upgrade::find(state))
         .chain(copies::find(state));
     findings.extend(all.chain(certificates::find(state, now)).map(|found| (found.problem.key.clone(), found)));

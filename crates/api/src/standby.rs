@@ -4,12 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
+use stack_model::failover::{Failover, PairingStatus};
 use stack_model::inventory::{StandbyCopy, VolumeIdentity};
 use stack_model::{Milliseconds, NodeId, Timestamp};
 use utoipa::{IntoParams, ToSchema};
 
 /// The standby copy of a volume.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct StandbyView {
     /// The name of the host with the newest complete copy, if there is one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -23,6 +24,21 @@ pub struct StandbyView {
     /// A copy was promoted, but its host has not turned it into the volume yet.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub promoting: bool,
+    /// For a volume with `mode: sync`: whether the copy has every acknowledged write.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub in_sync: Option<bool>,
+    /// Its synchronous copy is being brought up to date, and nothing hinders that.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub catching_up: bool,
+    /// For a volume with `failover: auto`: whether the loss of its host would now lead to a promotion.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub armed: Option<bool>,
+    /// A human-readable reason why it would not.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failover_problem: Option<String>,
+    /// The last automatic promotion.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_failover: Option<Failover>,
 }
 
 /// `POST /v1/volumes/{volume}/promote`.
@@ -49,6 +65,9 @@ pub struct PromotedView {
     /// When that host was declared down.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub down_since: Option<Timestamp>,
+    /// The copy has every acknowledged write.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub in_sync: bool,
 }
 
 /// What happens to the containers of the volumes during a round.
@@ -168,4 +187,30 @@ pub struct ReleaseStandbyRequest {
 pub struct SetAsideRequest {
     /// A volume with a newer generation is left alone.
     pub until: u64,
+}
+
+/// `POST /v1/node/pairings` to the leader, and `POST /v1/host/leases` to a standby host.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct RenewRequest {
+    pub node: NodeId,
+    /// By volume.
+    pub pairings: BTreeMap<String, PairingStatus>,
+    /// Asks the leader for leases that outlast a restart of the daemon.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub extend: bool,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct RenewResponse {
+    /// The volumes whose leases are renewed, in the epochs of the request.
+    pub granted: BTreeSet<String>,
+}
+
+/// `POST /v1/host/volumes/{volume}/flush`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct FlushRequest {
+    /// The epoch of the replica that must have all data afterwards.
+    pub epoch: u64,
 }

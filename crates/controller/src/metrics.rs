@@ -139,9 +139,11 @@ impl Metrics {
     fn set_standbys(&self, state: &State, now: Timestamp) {
         self.standby_taken.clear();
         self.standby_problem.clear();
-        for (volume, problem) in standby::status(state, now) {
+        for (volume, problem) in stack_impact::standby::status(state, now) {
             let (label, newest) = (VolumeLabel::of(&volume), standby::newest(state, &volume));
-            self.standby_taken.get_or_create(&label).set(newest.map_or(0, |found| found.taken_at.0 / 1000));
+            self.standby_taken
+                .get_or_create(&label)
+                .set(newest.map_or(0, |found| if found.is_in_sync { now } else { found.taken_at }.0 / 1000));
             self.standby_problem.get_or_create(&label).set(u64::from(problem.is_some()));
         }
     }

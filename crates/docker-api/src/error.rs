@@ -450,6 +450,8 @@ impl ApiError {
                 VolumeError::Missing { .. } => StatusCode::NOT_FOUND,
                 VolumeError::Options { .. } => StatusCode::BAD_REQUEST,
                 VolumeError::Busy { .. }
+                | VolumeError::NoLease { .. }
+                | VolumeError::NotMounted { .. }
                 | VolumeError::Kept { .. }
                 | VolumeError::InUse { .. }
                 | VolumeError::Exists { .. } => StatusCode::CONFLICT,

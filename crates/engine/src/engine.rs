@@ -13,6 +13,7 @@ mod dial;
 mod difference;
 mod events;
 mod execs;
+mod fencing;
 mod health_store;
 mod image_files;
 mod index;
@@ -179,6 +180,7 @@ struct Data {
     notes: Vec<String>,
     /// Set while its processes are frozen.
     pause: Option<pause::Pause>,
+    fence: fencing::Fence,
     /// A restart scheduled by its policy.
     pending: Option<tokio::task::AbortHandle>,
     /// The previous exit, if the restart policy triggered the last start.
@@ -200,6 +202,7 @@ impl Slot {
             prober: None,
             notes: Vec::new(),
             pause: None,
+            fence: fencing::Fence::None,
             pending: None,
             restarted_after: None,
             last_backoff: None,
@@ -532,7 +535,8 @@ impl Engine {
             Ok((launched, shim)) => {
                 self.inner.metrics.starts.inc();
                 self.inner.metrics.start_seconds.observe(began.elapsed().as_secs_f64());
-                let Launched { pid, started_at, child } = launched;
+                let Launched { pid, started_at, child, is_leased } = launched;
+                slot.data.lock().fence = if is_leased { fencing::Fence::Leased } else { fencing::Fence::None };
                 // Set the health first: a running container without a status would appear to have no health check.
                 slot.data.lock().health = Prober::is_wanted(&slot.record()).then(HealthState::starting_now);
                 slot.set(ContainerState::Running { pid, started_at: started_at / 1_000_000 });
@@ -710,8 +714,10 @@ impl Engine {
         // The status outlives the process until the exit is published: without one, it would appear to have no health check.
         let health = data.health.clone().filter(|_| matches!(state, ContainerState::Running { .. }));
         let mut notes = data.notes.clone();
-        let (paused, paused_by_user) =
-            (data.pause.is_some(), data.pause.as_ref().is_some_and(|pause| pause.readers == 0));
+        let (paused, paused_by_user) = (
+            data.pause.is_some() || data.fence == fencing::Fence::Closed,
+            data.pause.as_ref().is_some_and(|pause| pause.readers == 0),
+        );
         drop(data);
         notes.extend(slot.log_troubles());
         let attachment = self.inner.launcher.networking.networks.attachment(record.id.as_str()).unwrap_or_default();

@@ -19,3 +19,4 @@ pub use engine::{
     EngineConfig, Execs, Files, Form, ImageFiles, ImageFilesError, Isolation, LogForwarding, Networking, PausedVolumes,
     RemoveOptions, Streams, VolumeData,
 };
+pub use stack_shim::protocol::boot_time;

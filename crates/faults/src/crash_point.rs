@@ -9,6 +9,7 @@
 //! | `armed` | `start.spawned 1`: the process kills itself the first time it reaches this point |
 //! | `held` | the same format: the process writes `holding` and waits until `held` is removed, while the test kills another process |
 //! | `panic.NAME` | `panic_point!` of that name removes the file and panics |
+//! | `off.NAME` | [`is_switched_off`] is true for that name |
 
 /// Marks a place at which tests can cause a panic.
 #[macro_export]
@@ -28,6 +29,15 @@ macro_rules! crash_point {
     };
 }
 
+/// Whether a test has switched a safeguard off, to show that it fails without it. Never in a release build.
+#[must_use]
+pub fn is_switched_off(_name: &str) -> bool {
+    #[cfg(debug_assertions)]
+    return debug::CONTROL_DIRECTORY.as_deref().is_some_and(|place| place.join(format!("off.{_name}")).exists());
+    #[cfg(not(debug_assertions))]
+    false
+}
+
 #[cfg(debug_assertions)]
 pub use debug::{panic_if_armed, reached};
 
@@ -40,7 +50,7 @@ mod debug {
     use std::time::{Duration, Instant};
 
     /// The directory with the test's control files. Unset in production.
-    static CONTROL_DIRECTORY: LazyLock<Option<PathBuf>> =
+    pub(super) static CONTROL_DIRECTORY: LazyLock<Option<PathBuf>> =
         LazyLock::new(|| std::env::var_os("STACK_CRASH_POINTS").map(PathBuf::from));
 
     /// A control file's content, and how often its crash point has been reached since.

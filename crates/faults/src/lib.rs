@@ -6,6 +6,7 @@ mod log_throttle;
 mod text;
 
 pub use backoff::Backoff;
+pub use crash_point::is_switched_off;
 #[cfg(debug_assertions)]
 #[doc(hidden)]
 pub use crash_point::{panic_if_armed, reached};

@@ -7,6 +7,7 @@ mod dialer;
 pub mod empty_chunks;
 pub mod incarnation;
 pub mod join;
+pub mod link;
 pub mod mesh;
 pub mod nat;
 pub mod peer;

@@ -37,6 +37,7 @@ pub fn of_stack(
         schedules::competing(state, spec, sees),
         schedules::shorter_retention(deployed, spec),
         schedules::lost_standbys(deployed, spec),
+        crate::failover::warnings(state, deployed, spec),
         canaries::of_renames(deployed, spec),
     ]
     .concat()

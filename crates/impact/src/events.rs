@@ -5,10 +5,11 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use imbl::ordmap::DiffItem;
-use stack_model::event::{Action, Event, EventKind, NodeAction, UpdateProgress};
+use stack_model::event::{Action, Event, EventKind, NodeAction, UpdateProgress, VolumeFailover};
 use stack_model::{Availability, Node, NodeRole, Readiness, ServiceKey, Task};
 use stack_planner::rollout::machine::UpdateState;
 use stack_planner::state::{Service, Stack, State, StoredFile};
+use stack_planner::volumes::Volume;
 
 /// The events between two states, in causal order: user requests, then decisions, then tasks.
 #[must_use]
@@ -25,7 +26,7 @@ pub fn between(before: &State, after: &State) -> Vec<Event> {
         kinds.push(EventKind::Network { name: name.clone(), action });
     }
     for (stack, action) in changes(before.stacks.diff(&after.stacks), stack) {
-        kinds.push(EventKind::Stack { stack: stack.clone(), action });
+        kinds.push(EventKind::Stack { stack: stack.clone(), action, failover: None });
     }
     for (service, action) in changes(before.services.diff(&after.services), service) {
         kinds.push(EventKind::Service { service: service.clone(), action });
@@ -59,7 +60,16 @@ pub fn between(before: &State, after: &State) -> Vec<Event> {
             kinds.push(EventKind::Backup { volume: volume.clone(), stack, problem: last.problem.clone() });
         }
     }
+    kinds.extend(before.volumes.diff(&after.volumes).filter_map(|item| failover(after, item)));
     kinds.into_iter().map(|kind| Event { revision: after.revision, time: after.time, kind }).collect()
+}
+
+fn failover(state: &State, item: DiffItem<'_, '_, String, Volume>) -> Option<EventKind> {
+    let DiffItem::Update { old: (_, old), new: (volume, new) } = item else { return None };
+    let [old, new] = [old, new].map(|volume| volume.replication.as_ref()?.failover.as_ref());
+    let failover = VolumeFailover { volume: volume.clone(), failover: new.filter(|_| new != old)?.clone() };
+    let (service, ..) = stack_planner::volumes::services(state, volume).next()?;
+    Some(EventKind::Stack { stack: service.stack.clone(), action: Action::Updated, failover: Some(Box::new(failover)) })
 }
 
 /// The services whose specification, status, addresses or tasks may differ between two states. `None` means that any

@@ -4,6 +4,7 @@
 
 pub mod backups;
 pub mod conversion;
+pub mod failover;
 pub mod images;
 pub mod liveness;
 pub mod standby;

@@ -3,14 +3,18 @@
 
 use std::collections::BTreeMap;
 
+use stack_impact::standby::{Group, groups, is_per_host};
 use stack_model::inventory::{StandbyCopy, VolumeIdentity};
 use stack_model::{Milliseconds, NodeId, Timestamp};
 use stack_planner::State;
-use stack_planner::volumes::standby::{Group, copies, groups, is_of_record, is_per_host, source};
-use stack_planner::volumes::{inventory, reconciliation};
+use stack_planner::volumes::standby::{copies, is_of_record, source};
+use stack_planner::volumes::{inventory, pairing, reconciliation};
 
 /// Each attempt may send the whole volume and pause its services.
 const FULL_DISK_RETRY: Milliseconds = Milliseconds::from_seconds(600);
+
+/// How long an unprotected mirror waits for the host of its replica, which needs only the changes, before it fills another.
+const REBOOT: Milliseconds = Milliseconds::from_seconds(60);
 
 /// A job that the leader runs for as long as the state requires it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -71,6 +75,26 @@ fn is_original_lost(state: &State, name: &str, copied: &VolumeIdentity) -> bool 
         .any(|(node, copy)| !state.is_up(node) && !copy.outdated && copy.identity.id == copied.id)
 }
 
+/// Each group with the host that gets its copy. A mirrored group moves by way of its replicas, so their host is the target of its move.
+#[must_use]
+pub fn targets(state: &State, full: &FullDisks, now: Timestamp) -> Vec<(Group, Option<NodeId>)> {
+    let with_target = |group: Group| {
+        let moving = group.mirrored.iter().find_map(|name| state.nodes.get(&state.volumes.get(name)?.moving()?.to));
+        let moving = moving.filter(|node| group.can_mirror_to(state, node)).map(|node| node.id);
+        let mut candidates = group.candidates(state, now);
+        // A mirror has one replica, and stays with it while that catches up. Nor does it wait for a host that is down, if another is up.
+        let paired = group.mirrored.iter().find_map(|name| Some(pairing::of(state, name)?.terms.standby));
+        if !group.mirrored.is_empty() {
+            let is_back =
+                |node: NodeId| state.nodes.get(&node).is_some_and(|node| now.since(node.readiness_since) < REBOOT);
+            candidates.sort_by_key(|node| (!(state.is_up(*node) || is_back(*node)), Some(*node) != paired));
+        }
+        let target = moving.or_else(|| full.choose(&group.name, &candidates, now));
+        (group, target)
+    };
+    groups(state).into_iter().map(with_target).collect()
+}
+
 /// The pending steps for all standby copies.
 #[must_use]
 pub fn steps(state: &State, full: &FullDisks, now: Timestamp) -> Vec<StandbyStep> {
@@ -78,11 +102,7 @@ pub fn steps(state: &State, full: &FullDisks, now: Timestamp) -> Vec<StandbyStep
     if reconciliation::awaited_hosts(state).is_some() {
         return Vec::new();
     }
-    let with_target = |group: Group| {
-        let target = full.choose(&group.name, &group.candidates(state, now), now);
-        (group, target)
-    };
-    let groups: Vec<(Group, Option<NodeId>)> = groups(state).into_iter().map(with_target).collect();
+    let groups = targets(state, full, now);
     let is_moving = |name: &str| state.volumes.get(name).is_some_and(|home| home.moving().is_some());
     let mut steps = Vec::new();
     for (group, target) in &groups {
@@ -92,9 +112,11 @@ pub fn steps(state: &State, full: &FullDisks, now: Timestamp) -> Vec<StandbyStep
             let would_shrink = |copy: &&StandbyCopy| {
                 copy.taken_at.is_some() && copy.volumes.keys().any(|name| is_per_host(state, name))
             };
-            steps.push(match group.copy_on(state, target).filter(would_shrink).cloned() {
-                Some(copy) => StandbyStep::Release { node: target, name: group.name.clone(), copy, keep_data: true },
-                None => StandbyStep::Update { group: group.clone(), target },
+            steps.extend(match group.copy_on(state, target).filter(would_shrink).cloned() {
+                Some(copy) => {
+                    Some(StandbyStep::Release { node: target, name: group.name.clone(), copy, keep_data: true })
+                }
+                None => (group.mirrored != group.volumes).then(|| StandbyStep::Update { group: group.clone(), target }),
             });
         }
     }

@@ -107,4 +107,7 @@ pub struct Assignment {
     /// volumes, so that restored controllers find them.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub unattached_volumes: BTreeMap<String, crate::inventory::AnonymousVolume>,
+    /// Sent only to nodes that support them ([`crate::node::PROTOCOL_0_4`]).
+    #[serde(default, skip_serializing_if = "crate::failover::Pairings::is_empty")]
+    pub pairings: crate::failover::Pairings,
 }

@@ -27,7 +27,13 @@ pub struct Event {
 #[serde(tag = "type", rename_all = "snake_case")]
 pub enum EventKind {
     /// A stack changed.
-    Stack { stack: StackName, action: Action },
+    Stack {
+        stack: StackName,
+        action: Action,
+        /// The change is the failover of this volume. Clients of earlier releases cannot read further kinds of events.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        failover: Option<Box<VolumeFailover>>,
+    },
     /// A service changed.
     Service {
         /// `stack/service`.
@@ -97,6 +103,14 @@ pub enum EventKind {
         name: String,
         action: Action,
     },
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct VolumeFailover {
+    /// The volume's full name.
+    pub volume: String,
+    #[serde(flatten)]
+    pub failover: crate::failover::Failover,
 }
 
 /// What happened to a user-created object.
@@ -224,7 +238,8 @@ impl fmt::Display for NodeAction {
 impl fmt::Display for EventKind {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Stack { stack, action } => write!(formatter, "stack {stack} {action}"),
+            Self::Stack { failover: Some(one), .. } => write!(formatter, "volume {} {}", one.volume, one.failover),
+            Self::Stack { stack, action, failover: None } => write!(formatter, "stack {stack} {action}"),
             Self::Service { service, action } => write!(formatter, "service {service} {action}"),
             Self::Update { service, state, reason } => {
                 write!(formatter, "update of {service} {state}")?;

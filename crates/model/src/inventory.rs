@@ -112,6 +112,9 @@ pub struct Inventory {
     /// By volume.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub mounts: BTreeMap<String, MountCount>,
+    /// The volumes whose data is in an image, and can be mirrored.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub images: BTreeSet<String>,
 }
 
 /// A copy of another host's volumes.
@@ -123,6 +126,17 @@ pub struct StandbyCopy {
     /// incomplete.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub taken_at: Option<Timestamp>,
+    /// The volumes with a complete replica of their image. `taken_at` is that of the others, if there are any.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub replicas: BTreeMap<String, ReplicaEpoch>,
+}
+
+/// The last epoch of a [pairing](crate::failover::Pairing) in which a replica has caught up.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct ReplicaEpoch {
+    pub epoch: u64,
+    /// The replica contains every write before this time.
+    pub since: Timestamp,
 }
 
 /// The copies that a task mounts.

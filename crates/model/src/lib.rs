@@ -10,6 +10,7 @@ pub mod capacity;
 pub mod constraint;
 pub mod conversion;
 pub mod event;
+pub mod failover;
 pub mod files;
 pub mod format;
 pub mod id;

@@ -151,6 +151,9 @@ pub struct NodeDescription {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schema(value_type = Vec<String>)]
     pub private_addresses: Vec<SocketAddr>,
+    /// Why it cannot have volumes with `mode: sync`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub mirror_problem: Option<String>,
 }
 
 /// Whether an address has no route on the internet: RFC 1918, carrier-grade NAT (RFC 6598), unique local, link-local or loopback.

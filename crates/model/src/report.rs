@@ -199,6 +199,8 @@ impl Report {
             inventory.anonymous.clear();
             inventory.empty.clear();
             inventory.mounts.clear();
+            inventory.images.clear();
+            inventory.standbys.values_mut().for_each(|copy| copy.replicas.clear());
         }
     }
 }

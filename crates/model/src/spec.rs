@@ -464,7 +464,7 @@ pub struct VolumeSpec {
     /// Scheduled backups. Not part of the task spec.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backup: Option<BackupSpec>,
-    /// A standby copy on another host. Not part of the task spec.
+    /// A standby copy on another host. A task spec has only [`StandbySpec::in_tasks`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub standby: Option<StandbySpec>,
 }
@@ -477,6 +477,29 @@ pub struct StandbySpec {
     pub every: Milliseconds,
     /// The maximum time that a round may pause the containers before it fails.
     pub max_pause: Milliseconds,
+    /// The leader promotes the copy when the volume's host is lost.
+    #[serde(default, skip_serializing_if = "is_false")]
+    pub auto_failover: bool,
+    /// The oldest round that the leader may promote. `None`: only a synchronous copy.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub max_loss: Option<Milliseconds>,
+    /// For a synchronous copy: the minimum size of the volume's image, in bytes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sync_size: Option<u64>,
+}
+
+impl StandbySpec {
+    /// A copy in rounds, which only a user promotes.
+    #[must_use]
+    pub const fn rounds(every: Milliseconds, max_pause: Milliseconds) -> Self {
+        Self { every, max_pause, auto_failover: false, max_loss: None, sync_size: None }
+    }
+
+    /// The part that a host needs before a task starts, so that a change of it replaces the task.
+    #[must_use]
+    pub fn in_tasks(self) -> Option<Self> {
+        self.sync_size.map(|_| Self { sync_size: self.sync_size, ..Self::rounds(Milliseconds(0), Milliseconds(0)) })
+    }
 }
 
 /// Scheduled backups of a volume.
@@ -567,7 +590,16 @@ impl VolumeSpec {
             Some(backup) => backup.has_hooks() || backup.service.is_some() || !backup.recipients.is_empty(),
             None => false,
         };
-        if self.standby.is_some() || has_backup_options {
+        if matches!(
+            self.standby,
+            Some(
+                StandbySpec { auto_failover: true, .. }
+                    | StandbySpec { sync_size: Some(_), .. }
+                    | StandbySpec { max_loss: Some(_), .. }
+            )
+        ) {
+            crate::node::PROTOCOL_0_4
+        } else if self.standby.is_some() || has_backup_options {
             PROTOCOL_0_3
         } else if self.per_replica || self.backup.is_some() || self.start_empty {
             PROTOCOL_0_2

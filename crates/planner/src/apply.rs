@@ -277,7 +277,7 @@ fn execute(state: &mut State, entry: Entry, command: Command) -> Result<Applied,
             } else {
                 None
             };
-            let is_promoted = matches!(change, VolumeChange::Promote { .. });
+            let is_promoted = matches!(change, VolumeChange::Promote { .. } | VolumeChange::FailOver { .. });
             if let (VolumeChange::Remove { node }, true) = (&change, state.controllers_support(PROTOCOL_0_4)) {
                 let would_resume =
                     |task: &&Task| task.node == *node && (!state.is_up(*node) || volumes::is_waiting(state, task));

@@ -178,6 +178,7 @@ impl VolumeChange {
             | Self::Abandon { .. }
             | Self::Clean { .. } => needs(PROTOCOL_0_2, "moving volumes between hosts"),
             Self::MoveGroup { .. } => COPIES,
+            Self::FailOver { .. } | Self::Pair { .. } => needs(PROTOCOL_0_4, "leases and synchronous copies"),
             Self::MoveWithPreCopy { .. } | Self::PreCopied { .. } => needs(PROTOCOL_0_3, "pre-copying volumes"),
             Self::Promote { .. } | Self::Promoted { .. } | Self::SetAside { .. } | Self::Standby { .. } => {
                 needs(PROTOCOL_0_3, "standby copies")

@@ -13,6 +13,7 @@
 //! | [`claims`], `writers`, `first_writes` | which copies a new task mounts, and when |
 //! | [`carrying`] | what moves together, and where |
 //! | [`templates`] | which names hosts give to volumes with placeholders |
+//! | [`pairing`] | which host may take over, and on what terms |
 //! | `protection` | which volumes have standby copies and backups |
 
 pub mod anonymous;
@@ -29,6 +30,7 @@ pub mod losses;
 mod mounts;
 pub mod moves;
 pub(crate) mod newer_copies;
+pub mod pairing;
 pub mod protection;
 pub mod reconciliation;
 mod record;
@@ -40,12 +42,12 @@ pub mod unverified;
 pub mod writers;
 
 pub use mounts::{
-    Access, accesses, device, host_paths, is_host_path, is_shipped, is_unwritten, services, spec, tasks, users,
-    versions,
+    Access, accesses, device, host_paths, is_alone, is_host_path, is_shipped, is_unwritten, services, spec, tasks,
+    users, versions,
 };
 pub(crate) use mounts::{
-    excludes_overlap, has_anonymous, has_local_data, has_one_writer, is_alone, is_sole_writer, is_waiting,
-    local_volumes, may_become_bound,
+    excludes_overlap, has_anonymous, has_local_data, has_one_writer, is_sole_writer, is_waiting, local_volumes,
+    may_become_bound,
 };
 pub(crate) use record::SUPERSEDED;
 pub use record::{CopyState, KeptReason, Volume, VolumeCopy, VolumeKind};

@@ -14,6 +14,7 @@ mod exec;
 mod failure;
 mod hooks;
 mod init;
+mod lease;
 mod log_compression;
 mod log_files;
 mod log_writer;

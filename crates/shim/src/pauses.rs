@@ -3,7 +3,6 @@
 //! A user's `docker pause` is not known here, so it has no deadline.
 
 use std::collections::BTreeMap;
-use std::io::{self, Write as _};
 use std::time::{Duration, Instant};
 
 use stack_shim::protocol::Freezer;
@@ -43,19 +42,13 @@ impl Pauses {
         self.deadlines.values().min().copied()
     }
 
-    /// Drops the pauses that have timed out or lost their connection, and thaws the container with the last one.
-    pub fn enforce(&mut self, now: Instant, is_open: impl Fn(ConnectionId) -> bool) {
+    /// Drops the pauses that have timed out or lost their connection. With the last one, it returns the freezer to thaw.
+    pub fn enforce(&mut self, now: Instant, is_open: impl Fn(ConnectionId) -> bool) -> Option<&Freezer> {
         if self.deadlines.is_empty() {
-            return;
+            return None;
         }
         self.deadlines.retain(|connection, until| now < *until && is_open(*connection));
-        if self.deadlines.is_empty()
-            && let Some(Freezer { file, thawed, .. }) = &self.freezer
-            && let Err(error) = std::fs::write(file, thawed)
-        {
-            // The next engine tries again.
-            let _ = writeln!(io::stderr(), "stack-shim: cannot thaw {}: {error}", file.display());
-        }
+        self.freezer.as_ref().filter(|_| self.deadlines.is_empty())
     }
 }
 
@@ -65,42 +58,37 @@ mod tests {
 
     const MINUTE_MS: u64 = 60_000;
 
-    /// A frozen container with two pauses, of one and of three minutes, and whether it is thawed.
-    fn paused_twice() -> (Pauses, [ConnectionId; 2], impl Fn() -> bool) {
-        let file = tempfile::NamedTempFile::new().unwrap();
-        let freezer = Freezer { file: file.path().to_owned(), frozen: "1".to_owned(), thawed: "0".to_owned() };
+    /// Two pauses, of one and of three minutes.
+    fn paused_twice() -> (Pauses, [ConnectionId; 2]) {
+        let freezer = Freezer { file: "freezer".into(), frozen: "1".to_owned(), thawed: "0".to_owned() };
         let (mut pauses, connections) = (Pauses::default(), [ConnectionId::next(), ConnectionId::next()]);
         pauses.begin(connections[0], freezer.clone(), MINUTE_MS);
         pauses.begin(connections[1], freezer, 3 * MINUTE_MS);
-        (pauses, connections, move || std::fs::read(file.path()).unwrap() == b"0")
+        (pauses, connections)
     }
 
     #[test]
     fn the_last_timeout_thaws() {
-        let (mut pauses, [short, long], is_thawed) = paused_twice();
-        pauses.enforce(deadline(2 * MINUTE_MS), |_| true);
+        let (mut pauses, [short, long]) = paused_twice();
+        assert!(pauses.enforce(deadline(2 * MINUTE_MS), |_| true).is_none());
         assert!(!pauses.extend(short, MINUTE_MS) && pauses.extend(long, 5 * MINUTE_MS));
-        pauses.enforce(deadline(4 * MINUTE_MS), |_| true);
-        assert!(!is_thawed());
-        pauses.enforce(deadline(6 * MINUTE_MS), |_| true);
-        assert!(is_thawed() && !pauses.extend(long, MINUTE_MS));
+        assert!(pauses.enforce(deadline(4 * MINUTE_MS), |_| true).is_none());
+        assert!(pauses.enforce(deadline(6 * MINUTE_MS), |_| true).is_some());
+        assert!(!pauses.extend(long, MINUTE_MS));
         assert_eq!(pauses.next_deadline(), None);
     }
 
     #[test]
     fn the_last_lost_connection_thaws() {
-        let (mut pauses, [first, _], is_thawed) = paused_twice();
-        pauses.enforce(Instant::now(), |connection| connection == first);
-        assert!(!is_thawed());
-        pauses.enforce(Instant::now(), |_| false);
-        assert!(is_thawed());
+        let (mut pauses, [first, _]) = paused_twice();
+        assert!(pauses.enforce(Instant::now(), |connection| connection == first).is_none());
+        assert!(pauses.enforce(Instant::now(), |_| false).is_some());
     }
 
     #[test]
     fn an_ended_pause_never_thaws_a_later_one_of_a_user() {
-        let (mut pauses, connections, is_thawed) = paused_twice();
+        let (mut pauses, connections) = paused_twice();
         connections.into_iter().for_each(|connection| pauses.end(connection));
-        pauses.enforce(deadline(6 * MINUTE_MS), |_| false);
-        assert!(!is_thawed());
+        assert!(pauses.enforce(deadline(6 * MINUTE_MS), |_| false).is_none());
     }
 }

@@ -20,7 +20,9 @@ pub enum Request {
     /// The network is ready: run the first process. Answered by [`Response::State`] or [`Response::Failed`].
     Start,
     /// Send a signal to the first process. Answered by [`Response::Done`] or [`Response::NotRunning`].
-    Signal { number: i32 },
+    Signal {
+        number: i32,
+    },
     /// Answered by [`Response::State`] once the container has exited and its exit record is written.
     Wait,
     /// Receive output from now on, and send input. Answered by [`Response::Attached`]; afterwards the connection only
@@ -37,11 +39,35 @@ pub enum Request {
     Kept,
     /// The engine is about to freeze the container for a limited time. The shim thaws it once every such pause has timed out or
     /// lost its connection. Answered by [`Response::Done`]; by earlier shims with [`Response::BadRequest`].
-    BeginPause { freezer: Freezer, timeout_ms: u64 },
+    BeginPause {
+        freezer: Freezer,
+        timeout_ms: u64,
+    },
     /// Sets a new timeout for this connection's pause. Answered by [`Response::Done`] or [`Response::PauseTimedOut`].
-    ExtendPause { timeout_ms: u64 },
+    ExtendPause {
+        timeout_ms: u64,
+    },
     /// Forgets this connection's pause, without a thaw. Answered by [`Response::Done`].
     EndPause,
+    /// The shim freezes the container at this [`boot_time`], unless another request has changed it. `None` ends the lease. It thaws
+    /// nothing. Answered by [`Response::Lease`], like the next two; by earlier shims with [`Response::BadRequest`].
+    SetLease {
+        freezer: Freezer,
+        until: Option<u64>,
+    },
+    /// Thaws the container, unless its lease has expired.
+    Thaw {
+        freezer: Freezer,
+    },
+    DescribeLease,
+}
+
+/// Milliseconds on the clock of leases, `CLOCK_BOOTTIME`. It cannot be set, and counts the time in which the host is suspended.
+#[must_use]
+pub fn boot_time() -> u64 {
+    // Without a clock, every lease has expired.
+    let time = nix::time::clock_gettime(nix::time::ClockId::CLOCK_BOOTTIME).map(std::time::Duration::from);
+    time.ok().and_then(|time| u64::try_from(time.as_millis()).ok()).unwrap_or(u64::MAX)
 }
 
 /// The control file of a container's cgroup freezer.
@@ -96,6 +122,11 @@ pub enum Response {
     NotRunning,
     /// The container may have run since [`Request::BeginPause`].
     PauseTimedOut,
+    Lease {
+        has_deadline: bool,
+        /// The container has been frozen for the end of its lease, and not thawed since.
+        is_fenced: bool,
+    },
     /// The container could not be created or started.
     Failed(Failure),
     /// The request is invalid.

@@ -15,9 +15,10 @@ use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::Pid;
 use stack_shim::launch::OomCounter;
 use stack_shim::log_record::Stream;
-use stack_shim::protocol::{Attach, ExitRecord, Failure, Request, Response, State, TerminalSize};
+use stack_shim::protocol::{Attach, ExitRecord, Failure, Request, Response, State, TerminalSize, boot_time};
 
 use crate::connection::{Backpressure, Connection, ConnectionId, Incoming};
+use crate::lease::Lease;
 use crate::log_writer::LogWriter;
 use crate::pauses::Pauses;
 use crate::syscalls;
@@ -129,6 +130,7 @@ pub struct Supervisor<P> {
     /// File descriptors held for the engine, so that they survive its restart.
     kept: Vec<OwnedFd>,
     pauses: Pauses,
+    lease: Lease,
 }
 
 /// The owner of a polled file descriptor.
@@ -164,6 +166,7 @@ impl<P: Program> Supervisor<P> {
             failure: None,
             kept: Vec::new(),
             pauses: Pauses::default(),
+            lease: Lease::default(),
         }
     }
 
@@ -174,7 +177,8 @@ impl<P: Program> Supervisor<P> {
         loop {
             let stalled = self.connections.iter().filter_map(Connection::stalled_until).min();
             let forgotten = (!self.asked_to_start && self.program.is_abandonable()).then(|| began + START_TIMEOUT);
-            let deadlines = [stalled, forgotten, self.pauses.next_deadline()];
+            let lease = self.lease.next_check(boot_time()).map(|delay| Instant::now() + delay);
+            let deadlines = [stalled, forgotten, self.pauses.next_deadline(), lease];
             let ready = self.wait(&signals, deadlines.into_iter().flatten().min())?;
             if forgotten.is_some_and(|until| Instant::now() >= until) {
                 return Ok(Ended { code: 128, signal: None });
@@ -192,7 +196,14 @@ impl<P: Program> Supervisor<P> {
             let connections: Vec<bool> =
                 (0..self.connections.len()).map(|index| is_ready(index, PollSource::Connection)).collect();
             self.serve_connections(&connections);
-            self.pauses.enforce(Instant::now(), |id| self.connections.iter().any(|connection| connection.id == id));
+            let is_open = |id| self.connections.iter().any(|connection| connection.id == id);
+            if let Some(freezer) = self.pauses.enforce(Instant::now(), is_open) {
+                self.lease.thaw(freezer, boot_time());
+            }
+            // The start would wait for a frozen process.
+            if self.started_at.is_some() {
+                self.lease.enforce(boot_time());
+            }
             self.read_outputs(&outputs);
             if ready.iter().any(|whose| matches!(whose, PollSource::Input)) {
                 self.write_input();
@@ -442,6 +453,15 @@ impl<P: Program> Supervisor<P> {
                 self.pauses.end(connection);
                 Response::Done
             }
+            Request::SetLease { freezer, until } => {
+                self.lease.set(freezer.clone(), *until);
+                self.lease.describe()
+            }
+            Request::Thaw { freezer } => {
+                self.lease.thaw(freezer, boot_time());
+                self.lease.describe()
+            }
+            Request::DescribeLease => self.lease.describe(),
             Request::Start if self.asked_to_start => Response::State(self.state()),
             Request::Start => self.start(),
         }

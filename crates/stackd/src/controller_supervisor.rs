@@ -131,9 +131,15 @@ impl Daemon {
         let networks = served.networks.clone();
         let engine = self.engine.clone();
         let Served { loaded, builds, usage, relative, saver, .. } = served;
-        for endpoint in
-            stack_agent::http::host_routes(engine, networks, context, loaded, builds, usage, (relative, saver))
-        {
+        for endpoint in stack_agent::http::host_routes(
+            engine,
+            networks,
+            context,
+            loaded,
+            builds,
+            usage,
+            (relative, saver, &self.failover),
+        ) {
             let route = endpoint.route;
             let part = endpoint.into_router().layer(axum::middleware::map_request(sharing::attach_peer_identity));
             router = router.merge(guard::protect(part, route, service.clone()));

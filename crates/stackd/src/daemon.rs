@@ -95,6 +95,7 @@ pub struct Daemon {
     /// Serializes attempts to create or join a cluster.
     pub membership: Mutex<()>,
     pub engine: Engine,
+    pub failover: stack_agent::failover::Failover,
     pub builder: Builder,
     /// The routes served on the local socket.
     pub local: Switch,
@@ -188,6 +189,7 @@ pub async fn run(configuration: Configuration) -> Result<Ending, Failure> {
     let daemon = Arc::new(Daemon {
         configuration,
         membership: Mutex::new(()),
+        failover: stack_agent::failover::Failover::new(engine.clone(), crate::failover::PROGRAM.into()),
         engine,
         builder,
         local: Switch::default(),
@@ -213,6 +215,7 @@ pub async fn run(configuration: Configuration) -> Result<Ending, Failure> {
     daemon.serve_local_socket()?;
     daemon.serve_docker_socket()?;
     daemon.keep_networks();
+    daemon.tasks.spawn(daemon.failover.clone().keep_images(daemon.stop.clone()));
     let builder = daemon.builder.clone();
     daemon.tasks.spawn(async move { builder.clean().await });
     daemon.tasks.spawn(crate::memory::give_back(daemon.stop.clone()));
@@ -224,7 +227,10 @@ pub async fn run(configuration: Configuration) -> Result<Ending, Failure> {
             *daemon.known.lock().await = Some(Arc::new(identity.clone()));
             daemon.register_member(identity).await?;
         }
-        None => daemon.settle(),
+        None => {
+            daemon.failover.stand_alone().await;
+            daemon.settle();
+        }
     }
     drop(starting);
     tracing::info!(
@@ -247,12 +253,18 @@ pub async fn run(configuration: Configuration) -> Result<Ending, Failure> {
     let with_host = matches!(outcome, Ok(Ending::Final)) && shutdown::is_under_way().await;
     if with_host {
         tracing::info!("the host is shutting down; stopping containers");
-        shutdown::ask_for_time(STOP_TIMEOUT);
+        let handover =
+            if daemon.failover.holds_leases() { stack_agent::session::HANDOVER_TIMEOUT } else { Duration::ZERO };
+        shutdown::ask_for_time(STOP_TIMEOUT + handover);
         if let Some(session) = daemon.session().await {
-            session.leave_load_balancing().await;
+            let failover = &daemon.failover;
+            session.leave_load_balancing(failover.holds_leases().then(|| failover.until_handed_over())).await;
         }
     } else {
         tracing::info!("stackd is stopping; containers keep running");
+        if let Some(session) = daemon.session().await {
+            daemon.failover.extend_leases(&session).await;
+        }
     }
     daemon.shut_down(with_host).await;
     outcome
@@ -471,7 +483,9 @@ impl Daemon {
         let relative = stack_agent::RelativeVolumes::new(self.engine.clone());
         let ingress = crate::ingress::open(&self.configuration);
         self.member_tasks.spawn(usage.clone().sample(ingress.clone(), self.member_tasks.token()));
-        let saver = Saver::new(self.engine.clone(), credentials.identity().cluster_id.clone(), agent_directory);
+        let saver = Saver::new(self.engine.clone(), credentials.identity().cluster_id.clone(), agent_directory.clone());
+        let assigned = Some(ledger.assignment()).filter(|stored| stored.generation > 0).map(|stored| &stored.pairings);
+        self.failover.join(node, &agent_directory, assigned, crate::failover::connections(&credentials)?);
         self.member_tasks
             .spawn(self.member_tasks.token().run_until_cancelled_owned(saver.clone().finish_interrupted()));
         let served = Served {
@@ -528,8 +542,9 @@ impl Daemon {
             self.member_tasks.spawn(Arc::clone(self).keep_controller(served, controller, failure));
         }
         let (serving, stop, fatal) = (Arc::clone(&credentials), self.member_tasks.token(), self.fatal.clone());
+        let links = Some(crate::failover::links(self.failover.clone()));
         self.member_tasks.spawn(async move {
-            if let Err(error) = listener::serve_tls(listener, &serving, router, stop).await {
+            if let Err(error) = listener::serve_tls_and_links(listener, &serving, router, links, stop).await {
                 let _ = fatal.send(chain(&error)).await;
             }
         });
@@ -607,7 +622,7 @@ impl Daemon {
             description.borrow().hostname.clone(),
             networks.clone(),
             files.clone(),
-            address.ip(),
+            (address.ip(), self.failover.clone()),
         );
         let host = Arc::new(host.with_proxy(ingress.process()));
         self.member_tasks.spawn(host.wake_on_events(Arc::clone(&wake), self.member_tasks.token()));
@@ -705,6 +720,8 @@ impl Daemon {
         let problems = move |engine, clone| stack_agent::doctor::problems::collect(engine, clone, peers.clone());
         let resources = usage.report(Arc::clone(&session), ingress, paths, conflicts, problems);
         self.member_tasks.spawn(self.member_tasks.token().run_until_cancelled_owned(resources));
+        let directory = self.configuration.state_directory.join("agent");
+        self.member_tasks.spawn(self.failover.clone().run(Arc::clone(&session), directory, self.member_tasks.token()));
         loaded.sharing().begin(&session);
         self.engine.images().share_with(Arc::new(loaded.sharing().clone()));
         let images = self.engine.images().clone();
@@ -751,6 +768,7 @@ impl Daemon {
         *self.known.lock().await = None;
         *self.member.lock().await = None;
         self.member_tasks.reset();
+        self.failover.stand_alone().await;
         self.set_local_routes(Router::new(), None);
         self.settle();
         self.started_at.send_replace(stack_api::clock::now());
@@ -779,6 +797,7 @@ impl Daemon {
             if with_host {
                 let ledger = self.ledger.lock().await.take();
                 stack_agent::runtime::shutdown::end_with_host(&self.engine, ledger, shutdown::ask_for_time).await;
+                self.failover.unmount_images().await;
             }
         };
         tokio::join!(controller, containers);

@@ -89,6 +89,7 @@ pub fn describe(configuration: &Configuration) -> NodeDescription {
         shutting_down: false,
         behind_nat: false,
         private_addresses: Vec::new(),
+        mirror_problem: stack_mirror::check_support().err(),
         capacity: crate::capacity::with_devices(
             configuration.capacity.clone(),
             stack_engine::cdi::read(&configuration.cdi_directories).names(),

@@ -193,7 +193,8 @@ fn is_data(path: &Path) -> bool {
     match (parts.next(), parts.next(), parts.next()) {
         (Some("snapshots" | "build" | KEPT | "stackd.lock"), ..) => true,
         (Some("images"), Some(name), _) => name != "images.redb",
-        (Some("volumes"), Some(_), Some(name)) => name == "_data",
+        (Some("volumes"), Some(".standby" | ".replicas"), _) => true,
+        (Some("volumes"), Some(_), Some(name)) => matches!(name, "_data" | "image" | "mnt"),
         (Some("containers"), Some(_), Some(name)) => name == "logs",
         _ => false,
     }

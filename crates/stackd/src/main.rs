@@ -13,6 +13,7 @@ mod docker_link;
 mod drain;
 mod encryption_at_rest;
 mod engine_id;
+mod failover;
 mod format;
 mod ingress;
 mod listen_address;
@@ -46,6 +47,9 @@ use configuration::{Arguments, Configuration, LogFormat};
 use daemon::Ending;
 
 fn main() -> ExitCode {
+    if let Some(code) = stack_mirror::process::run_if_requested() {
+        return code;
+    }
     stack_program::use_builtin_nss();
     if let Some(code) = upgrade::run_instead_of_daemon() {
         return code;

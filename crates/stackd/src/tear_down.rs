@@ -20,6 +20,7 @@ pub async fn run(configuration: &Configuration, engine: &Engine) -> Result<(), F
     let mut failures = Vec::new();
     failures.extend(crate::ingress::open(configuration).process().stop().await.err().map(|error| chain(&error)));
     stack_agent::runtime::shutdown::end_with_host(engine, ledger.map(SharedLedger::new), |_| ()).await;
+    stack_agent::failover::Failover::new(engine.clone(), crate::failover::PROGRAM.into()).unmount_images().await;
     engine.images().unmount_layers();
     failures.extend(engine.overlay().remove_all().await.err().map(|error| chain(&error)));
     let directory = configuration.run_directory.join("tunnels");

@@ -499,6 +499,21 @@ impl Store {
         self.inner.raft.metrics().borrow_watched().state == ServerState::Leader
     }
 
+    /// The Raft term, if this controller believes that it leads it.
+    #[must_use]
+    pub fn leading_term(&self) -> Option<u64> {
+        let receiver = self.inner.raft.metrics();
+        let metrics = receiver.borrow_watched();
+        (metrics.state == ServerState::Leader).then_some(metrics.current_term)
+    }
+
+    /// A [read barrier](Self::read_barrier) that no other leader can satisfy, and that trusts no clock.
+    pub async fn confirm_leadership(&self) -> bool {
+        let (read, timeout) = (self.inner.raft.get_read_linearizer(ReadPolicy::ReadIndex), self.inner.tuning.timeout);
+        let Ok(Ok(linearizer)) = tokio::time::timeout(timeout, read).await else { return false };
+        self.applied(linearizer.read_log_id().index(), Instant::now() + timeout).await.is_ok()
+    }
+
     /// Whether this controller is in contact with a quorum: it is the leader and recently reached one, or it recently
     /// heard from the leader.
     #[must_use]

@@ -77,12 +77,13 @@ async fn until<T, F: Future<Output = Option<T>>>(what: &str, mut found: impl FnM
 async fn made<H: Host>(host: &H, task: TaskId, spec: &TaskSpec) -> String {
     let assigned = assigned(spec);
     for _twice in 0..2 {
-        let pull = Step::Pull { task, assigned: Arc::clone(&assigned), credentials: BTreeMap::new() };
+        let pull =
+            Step::Pull { task, assigned: Arc::clone(&assigned), credentials: BTreeMap::new(), shapes: BTreeMap::new() };
         host.execute(&pull).await.expect("the image can be had, again and again");
     }
     assert_eq!(container(host, task).await, None, "a pull makes no container");
     for _twice in 0..2 {
-        let create = Step::Create { task, assigned: Arc::clone(&assigned) };
+        let create = Step::Create { task, assigned: Arc::clone(&assigned), shapes: BTreeMap::new() };
         host.execute(&create).await.expect("a container can be made, and making it again does no harm");
     }
     let made = container(host, task).await.expect("a made container is observed by its task");
@@ -176,7 +177,12 @@ async fn reports_step_failures<H: Host>(host: &H, workload: &Workload) {
     let start = Step::Start { task, container: "no-such-container".to_owned(), restart: None, hooks: Vec::new() };
     let failure = host.execute(&start).await.expect_err("what is not there cannot be started");
     assert!(failure.message.contains("no-such-container"), "it names what is not there: {failure}");
-    let pull = Step::Pull { task, assigned: assigned(&workload.missing), credentials: BTreeMap::new() };
+    let pull = Step::Pull {
+        task,
+        assigned: assigned(&workload.missing),
+        credentials: BTreeMap::new(),
+        shapes: BTreeMap::new(),
+    };
     let failure = host.execute(&pull).await.expect_err("an image that nobody has cannot be pulled");
     let reference = &workload.missing.container.image.reference;
     assert!(failure.message.contains(reference), "it names the image `{reference}`: {failure}");

@@ -98,7 +98,7 @@ impl FakeStandby {
     #[must_use]
     pub fn reported(&self) -> StandbyCopy {
         let volumes = self.volumes.iter().map(|(name, volume)| (name.clone(), volume.identity.clone()));
-        StandbyCopy { volumes: volumes.collect(), taken_at: Some(self.taken_at) }
+        StandbyCopy { volumes: volumes.collect(), taken_at: Some(self.taken_at), replicas: Default::default() }
     }
 }
 
@@ -195,6 +195,7 @@ impl FakeHost {
             anonymous: anonymous.collect(),
             empty: empty.map(|(name, _)| name.clone()).collect(),
             mounts: BTreeMap::new(),
+            images: Default::default(),
         }
     }
 
@@ -329,7 +330,7 @@ impl FakeHost {
                     return later("the disk is full".to_owned());
                 }
             }
-            Step::Create { task, assigned } => {
+            Step::Create { task, assigned, .. } => {
                 let image = &assigned.spec.container.image.reference;
                 if Behaviour::of(assigned) == Behaviour::Reject || self.problem.rejects_everything {
                     return never(format!("image `{image}` is for another processor"));

@@ -45,6 +45,7 @@ impl Default for LoneAgent {
                 contents: Default::default(),
                 kept_volumes: None,
                 unattached_volumes: Default::default(),
+                pairings: Default::default(),
             },
             memory: Memory::default(),
             now: Timestamp(1_000_000),

@@ -48,6 +48,7 @@ use crate::runtime::engine_host::{credentials, log_query};
 use crate::runtime::mounts::{self, RelativeVolumes};
 use crate::usage::Usage;
 use crate::volumes::backups;
+use crate::volumes::failover::{self, Failover};
 use crate::volumes::standby::{receiver, sender};
 
 /// A host's routes, each with its route table entry. The caller guards and mounts them.
@@ -58,11 +59,11 @@ pub fn host_routes(
     loaded: &Loaded,
     builds: &Builds,
     usage: &Usage,
-    (relative, saver): (&RelativeVolumes, &backups::Saver),
+    (relative, saver, failover): (&RelativeVolumes, &backups::Saver, &Failover),
 ) -> Vec<Endpoint<()>> {
     let shared = (engine.clone(), loaded.sharing().clone());
     let sending = sender::Sender::new(engine.clone(), saver.hooks_running.clone());
-    let receiving = receiver::Receiver::new(engine.clone(), loaded.sharing().clone());
+    let receiving = receiver::Receiver::new(engine.clone(), loaded.sharing().clone(), failover.clone());
     let loading = (engine.clone(), loaded.clone());
     let examined = (engine.clone(), networks.clone(), context);
     let one_off = OneOff::new(engine.clone(), relative.clone(), networks.clone(), examined.2.node);
@@ -86,7 +87,7 @@ pub fn host_routes(
         handle(api::HOST_VOLUMES, volumes::list).with_state(engine.clone()),
         handle(api::HOST_VOLUME_REMOVE, volumes::remove).with_state(engine.clone()),
         handle(api::HOST_VOLUME_BACKUP, volume_data::backup).with_state(engine.clone()),
-        handle(api::HOST_VOLUME_RESTORE, volume_data::restore).with_state(engine.clone()),
+        handle(api::HOST_VOLUME_RESTORE, volume_data::restore).with_state((engine.clone(), failover.clone())),
         handle(api::HOST_VOLUME_SAVE, backups::save).with_state(saver.clone()),
         handle(api::HOST_BACKUPS, backups::list).with_state(engine.clone()),
         handle(api::HOST_BACKUP, backups::read).with_state(engine.clone()),
@@ -100,6 +101,8 @@ pub fn host_routes(
         handle(api::HOST_VOLUME_FETCH, volume_data::fetch).with_state(shared.clone()),
         handle(api::HOST_VOLUME_TRANSFER, volume_data::transfer).with_state(shared.clone()),
         handle(api::HOST_VOLUME_SET_ASIDE, receiver::set_aside).with_state(engine.clone()),
+        handle(api::HOST_VOLUME_FLUSH, failover::flush).with_state(failover.clone()),
+        handle(api::HOST_LEASES, failover::grant).with_state(failover.clone()),
         handle(api::HOST_STANDBY_OFFER, sender::offer).with_state(sending.clone()),
         handle(api::HOST_STANDBY_CHANGES, sender::changes).with_state(sending),
         handle(api::HOST_STANDBY_RECEIVE, receiver::receive).with_state(receiving.clone()),

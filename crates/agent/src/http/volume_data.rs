@@ -20,6 +20,8 @@ use crate::error::Rejection;
 use crate::error::{code_of, volume_rejection};
 use crate::images::sharing::Sharing;
 use crate::other_hosts::Asker;
+use crate::volumes::failover::Failover;
+use crate::volumes::standby::reshape::Reshaper;
 
 pub(crate) fn tar(stream: stack_engine::copying::ArchiveStream) -> Response {
     let mut response = Response::new(Body::from_stream(stream));
@@ -44,16 +46,25 @@ pub(crate) async fn backup(
 }
 
 pub(crate) async fn restore(
-    State(engine): State<Engine>,
+    State((engine, failover)): State<(Engine, Failover)>,
     Path(name): Path<String>,
     Query(query): Query<HostRestoreQuery>,
     body: Body,
 ) -> Result<Json<Option<String>>, Rejection> {
     let origin = Origin::Backup { keep: query.keep };
     let labels = serde_json::from_str(&query.labels).map_err(|error| Rejection::of(ErrorCode::BadRequest, &error))?;
+    let image_size = engine.volumes().image(&name).and_then(|image| image.size().ok());
     let restored =
         engine.volume_data().restore_volume(&name, labels, (query.generation, origin), &mut reader(body)).await;
-    restored.map(Json).map_err(|error| volume_rejection(&error))
+    let restored = restored.map_err(|error| volume_rejection(&error))?;
+    if let Some(size) = image_size {
+        Reshaper::new(engine, failover).mirror_again(&name, size).await.map_err(|failure| {
+            let message =
+                format!("the archive has replaced the data, but the volume is not synchronous: {}", failure.message);
+            Rejection::new(ErrorCode::Unprocessable, message)
+        })?;
+    }
+    Ok(Json(restored))
 }
 
 /// Allows another host to fetch a volume's data once.

@@ -95,6 +95,7 @@ impl Ledger {
             contents: Default::default(),
             kept_volumes: None,
             unattached_volumes: Default::default(),
+            pairings: Default::default(),
         };
         let assignment: Assignment = read(&directory.join("assignment.json"))?.unwrap_or(empty);
         if assignment.node != node {
@@ -288,6 +289,7 @@ mod tests {
             contents: Default::default(),
             kept_volumes: None,
             unattached_volumes: Default::default(),
+            pairings: Default::default(),
         }
     }
 

@@ -13,6 +13,7 @@ pub mod pass;
 pub mod plan;
 mod published_ports;
 pub mod report;
+pub mod reshaping;
 pub mod restart_state;
 mod sidecars;
 mod throttle;

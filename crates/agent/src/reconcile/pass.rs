@@ -28,8 +28,9 @@ pub struct Pass {
 impl Pass {
     /// Reports no activity for the pulls of tasks whose images the host has.
     pub(crate) fn hide_needless_pulls(&mut self, has_images: impl Fn(&stack_model::AssignedTask) -> bool) {
-        for step in self.steps.iter().filter(|step| matches!(step, Step::Pull { assigned, .. } if has_images(assigned)))
-        {
+        for step in self.steps.iter().filter(
+            |step| matches!(step, Step::Pull { assigned, shapes, .. } if shapes.is_empty() && has_images(assigned)),
+        ) {
             let activity = self.memory.tasks.get_mut(&step.task()).and_then(|memory| memory.activity.take());
             if let Some(status) = self.report.tasks.get_mut(&step.task()).filter(|status| status.message == activity) {
                 status.message = None;
@@ -45,6 +46,10 @@ pub fn pass(want: &Assignment, have: &Observed, inputs: PlanInputs<'_>) -> Pass 
     record_stops(want, have, &mut memory);
     let steps = plan(want, have, PlanInputs { memory: &memory, ..inputs });
     record_exits(want, have, inputs.busy, &mut memory);
+    let reshaping = super::reshaping::Reshaping::new(want, have, inputs.pulled);
+    let makes_way = |task: &TaskId| {
+        want.tasks.get(task).is_some_and(|one| one.desired == DesiredState::Running && reshaping.concerns(one))
+    };
     for step in &steps.steps {
         memory.begin(step);
         if let Some(assigned) = want.tasks.get(&step.task()) {
@@ -56,6 +61,9 @@ pub fn pass(want: &Assignment, have: &Observed, inputs: PlanInputs<'_>) -> Pass 
             (Step::Start { restart: Some(_), .. }, ObservedState::Exited { code, out_of_memory, .. }) => {
                 of_task.last_code = Some(*code);
                 of_task.last_end = Some(end_text(*code, *out_of_memory, of_task));
+            }
+            (Step::Stop { task, unhealthy: false, .. }, ObservedState::Running { since, .. }) if makes_way(task) => {
+                of_task.interrupted_run = Some(*since);
             }
             (Step::Stop { unhealthy: true, .. }, _) => of_task.complaint.clone_from(&container.complaint),
             _ => {}

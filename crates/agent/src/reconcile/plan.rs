@@ -12,6 +12,7 @@ use stack_model::spec::PublishMode;
 use stack_model::{AssignedTask, Assignment, DesiredState, Health, RegistryCredential, TaskId, Timestamp, registry_of};
 
 use crate::reconcile::host::{Observed, ObservedContainer, ObservedState};
+use crate::reconcile::reshaping::{self, Reshaping, Shape};
 use crate::reconcile::restart_state::{Memory, STEADY, TaskMemory};
 use crate::reconcile::sidecars::{Member, is_interrupted};
 
@@ -24,9 +25,11 @@ pub enum Step {
         assigned: Arc<AssignedTask>,
         /// Credentials by registry.
         credentials: BTreeMap<String, RegistryCredential>,
+        /// The volumes whose new shape is prepared.
+        shapes: BTreeMap<String, Shape>,
     },
     /// Create the container and its volumes.
-    Create { task: TaskId, assigned: Arc<AssignedTask> },
+    Create { task: TaskId, assigned: Arc<AssignedTask>, shapes: BTreeMap<String, Shape> },
     /// Start the container and run its `post_start` commands.
     Start {
         task: TaskId,
@@ -66,6 +69,7 @@ impl Step {
     #[must_use]
     pub fn activity(&self) -> String {
         match self {
+            Self::Pull { shapes, .. } if let Some(name) = shapes.keys().next() => format!("preparing volume `{name}`"),
             Self::Pull { assigned, .. } => format!("pulling {}", assigned.spec.container.image.reference),
             Self::Create { .. } => CREATING.to_owned(),
             Self::Start { restart: None, .. } => STARTING.to_owned(),
@@ -148,29 +152,37 @@ pub fn plan(want: &Assignment, have: &Observed, inputs: PlanInputs<'_>) -> Steps
             ends.push(Step::Remove { task: *task, container: container.id.clone() });
         }
     }
+    let reshaping = Reshaping::new(want, have, inputs.pulled);
     for (task, assigned) in &want.tasks {
         if assigned.desired == DesiredState::Running && !inputs.busy.contains(task) {
             let container = have.containers.get(task);
             let member = Member { task: *task, assigned, want, have, inputs };
-            if let Some(container) = container.filter(|_| member.must_stop()) {
+            if let Some(container) = container.filter(|one| {
+                member.must_stop()
+                    || (matches!(one.state, ObservedState::Running { .. }) && reshaping.concerns(assigned))
+            }) {
                 if !must_wait(inputs.memory.of(*task).waits_until(inputs.now), inputs.now, &mut begins) {
                     let hooks = assigned.spec.container.pre_stop.clone();
                     ends.push(Step::Stop { task: *task, container: container.id.clone(), unhealthy: false, hooks });
                 }
                 continue;
             }
-            let step = next_step(*task, assigned, container, want, &leaving_ports, inputs, &mut begins)
-                .or_else(|| member.rerun());
+            let step =
+                next_step(*task, assigned, have, want, &leaving_ports, inputs, &mut begins).or_else(|| member.rerun());
             let claim = assigned.claim.as_ref();
             let lacks_volume = || claim.is_some_and(|claim| claim.missing(&have.inventory).is_some());
             let waits = match step {
                 Some(Step::Create { .. }) => {
-                    handing_over.contains(&slot_name(assigned)) || lacks_volume() || member.blocks_creation()
+                    handing_over.contains(&slot_name(assigned))
+                        || lacks_volume()
+                        || member.blocks_creation()
+                        || reshaping.blocks(assigned, want, have)
                 }
                 Some(Step::Start { .. }) => {
                     claim.is_some_and(|claim| !claim.confirmed)
                         || lacks_volume()
                         || member.blocks_start()
+                        || reshaping.concerns(assigned)
                         || container.is_some_and(|container| awaits_writer(container, assigned, &leaving_writers))
                 }
                 _ => false,
@@ -226,7 +238,7 @@ fn must_wait(at: Option<Timestamp>, now: Timestamp, steps: &mut Steps) -> bool {
 fn next_step(
     task: TaskId,
     assigned: &AssignedTask,
-    container: Option<&ObservedContainer>,
+    have: &Observed,
     want: &Assignment,
     leaving_ports: &LeavingPorts<'_>,
     inputs: PlanInputs<'_>,
@@ -237,7 +249,7 @@ fn next_step(
     if is_rejected(&memory) {
         return None;
     }
-    let Some(container) = container else {
+    let Some(container) = have.containers.get(&task) else {
         if has_ended(&memory) || must_wait(inputs.start_not_before, now, steps) {
             return None;
         }
@@ -247,15 +259,15 @@ fn next_step(
         if assigned.held && inputs.pulled.contains(&task) {
             return None;
         }
-        let assigned = Arc::new(assigned.clone());
+        let (shapes, assigned) = (reshaping::changes(assigned, want, have), Arc::new(assigned.clone()));
         return Some(if inputs.pulled.contains(&task) {
-            Step::Create { task, assigned }
+            Step::Create { task, assigned, shapes }
         } else {
             let registries = assigned.spec.container.images().map(|image| registry_of(&image.reference));
             let credentials = registries
                 .filter_map(|registry| Some((registry.to_owned(), want.registry_credentials.get(registry)?.clone())))
                 .collect();
-            Step::Pull { task, assigned, credentials }
+            Step::Pull { task, assigned, credentials, shapes }
         });
     };
     let hooks = || assigned.spec.container.post_start.clone();

@@ -30,7 +30,7 @@ fn run(have: &Observed, task: TaskId) -> Option<Timestamp> {
     }
 }
 
-/// Whether a container has exited because the agent stopped it for the end of its partner's run.
+/// Whether a container has exited because the agent stopped it for the end of its partner's run, or for the conversion of a volume.
 pub(super) fn is_interrupted(memory: &TaskMemory, state: &ObservedState) -> bool {
     matches!(state, ObservedState::Exited { started, .. } if memory.interrupted_run == Some(*started))
 }
@@ -173,7 +173,9 @@ impl Member<'_> {
         let mut phase = phase;
         if should_run && was_interrupted {
             (phase, status.exit_code) = (Phase::Running, None);
-            status.message = Some("starting again with its partner".to_owned());
+            let reason =
+                if self.partner().is_some() { "with its partner" } else { "after the conversion of its volume" };
+            status.message = Some(format!("starting again {reason}"));
         }
         if should_run && self.has_completed() {
             (phase, status.ready) = (Phase::Running, !self.is_stranded());

@@ -40,6 +40,7 @@ use crate::reconcile::host::{
 };
 use crate::reconcile::networks::{HostNetworks, Networks};
 use crate::reconcile::plan::Step;
+use crate::reconcile::reshaping::Shape;
 use crate::runtime::docker_socket;
 use crate::runtime::mounts::host_paths::{self, HostPaths};
 use crate::runtime::mounts::{RelativeVolumes, anonymous};
@@ -48,8 +49,10 @@ use crate::runtime::translate::{
     DescribedVolume, TaskHost, container_config, described_volumes, external_volumes, filled,
 };
 use crate::secrets::Files;
+use crate::volumes::failover::Failover;
 use crate::volumes::inventory::{self, InventoryCache};
 use crate::volumes::recount::Recount;
+use crate::volumes::standby::reshape::Reshaper;
 
 /// Converts a registry credential to the engine's type.
 #[must_use]
@@ -94,6 +97,7 @@ pub struct EngineHost {
     host_paths: HostPaths,
     sockets: ListeningSockets,
     proxy: Option<Arc<Process>>,
+    reshaper: Reshaper,
 }
 
 impl EngineHost {
@@ -106,10 +110,11 @@ impl EngineHost {
         node_name: String,
         networks: Networks,
         files: Files,
-        address: IpAddr,
+        (address, failover): (IpAddr, Failover),
     ) -> Self {
         let (engine, inventory) = (relative.engine().clone(), InventoryCache::default());
         Self {
+            reshaper: Reshaper::new(engine.clone(), failover),
             engine,
             relative,
             peers,
@@ -162,7 +167,12 @@ impl EngineHost {
         }
     }
 
-    async fn create(&self, task: TaskId, assigned: &AssignedTask) -> Result<(), StepFailure> {
+    async fn create(
+        &self,
+        task: TaskId,
+        assigned: &AssignedTask,
+        shapes: &BTreeMap<String, Shape>,
+    ) -> Result<(), StepFailure> {
         let id = container_id(&task.to_string())?;
         if self.engine.inspect(&id).is_some() {
             return Ok(());
@@ -191,6 +201,14 @@ impl EngineHost {
         docker_socket::give(&mut config, self.engine.run_directory());
         self.relative.configure(assigned, &mut config).await?;
         inventory::create_claimed(self.engine.volumes(), assigned)?;
+        for (name, shape) in shapes {
+            let name = filled(name, task, assigned, place);
+            self.engine
+                .volumes()
+                .ensure(&name, &BTreeMap::new(), None)
+                .map_err(|error| StepFailure::retryable(&error))?;
+            self.reshaper.finish(&name, *shape).await?;
+        }
         inventory::count_mounts(self.engine.volumes(), assigned, |name| filled(name, task, assigned, place)).await?;
         anonymous::inherit(&self.engine, &id, assigned.claim.as_ref(), &mut config)?;
         let created = self.engine.create(Some(id), config).await;
@@ -213,6 +231,7 @@ impl EngineHost {
             self.prepare_files(task, &assigned)?;
         }
         let id = container_id(container)?;
+        self.reshaper.failover().until_usable(&self.engine.volume_data().volumes_of(&id)).await?;
         let locks = self.relative.before_start(&id).await?;
         let started = self.engine.start(&id).await;
         drop(locks);
@@ -431,7 +450,14 @@ impl Host for EngineHost {
                 .insert(task, observed(&container, ObservedVolumes { written, anonymous, heir, writes, host_paths }));
         }
         self.recount.tick(self.engine.volumes(), in_use);
-        Observed { containers, inventory: self.inventory.get(&self.engine, used).await, ..Observed::default() }
+        let inventory = self.inventory.get(&self.engine, used).await;
+        let size = |name: &String| Some((name.clone(), self.engine.volumes().image(name)?.size().unwrap_or(0)));
+        Observed {
+            containers,
+            image_sizes: inventory.images.iter().filter_map(size).collect(),
+            inventory,
+            ..Observed::default()
+        }
     }
 
     async fn probe(&self, address: SocketAddr, protocol: Option<&BackendProtocol>) -> Option<PortFault> {
@@ -500,12 +526,15 @@ impl Host for EngineHost {
 
     async fn execute(&self, step: &Step) -> Result<(), StepFailure> {
         match step {
-            Step::Pull { assigned, credentials, .. } => {
+            Step::Pull { assigned, credentials, shapes, .. } => {
                 pull(&self.engine, assigned, credentials).await?;
                 self.relative.pull(&assigned.spec).await?;
+                for (name, shape) in shapes {
+                    self.reshaper.prepare(name, *shape).await?;
+                }
                 if assigned.held { self.check_room().await } else { Ok(()) }
             }
-            Step::Create { task, assigned } => self.create(*task, assigned).await,
+            Step::Create { task, assigned, shapes } => self.create(*task, assigned, shapes).await,
             Step::Start { task, container, hooks, .. } => self.start(*task, container, hooks).await,
             Step::Stop { container, hooks, .. } => self.stop(container, hooks).await,
             Step::Remove { container, .. } => self.remove(container).await,

@@ -4,6 +4,7 @@
 //! ledger and send the latest report.
 
 mod leader;
+mod pairings;
 mod shutdown;
 mod standby_heartbeats;
 
@@ -34,7 +35,9 @@ use tokio_util::sync::CancellationToken;
 
 pub use self::leader::Connect;
 use self::leader::{Leader, WATCH_TIMEOUT};
+pub use self::shutdown::HANDOVER_TIMEOUT;
 use self::shutdown::Shutdown;
+pub(crate) use self::standby_heartbeats::spawn_urgent;
 use crate::network::encryption::KeyRing;
 use crate::network::standalone::StandaloneContainers;
 use crate::reconcile::Contact;
@@ -133,6 +136,8 @@ pub struct Session {
     seat: watch::Sender<Option<Seat>>,
     shutdown: watch::Sender<Shutdown>,
     accepted: Mutex<Option<standby_heartbeats::Accepted>>,
+    /// Those of the last assignment from a leader.
+    pairings: watch::Sender<Option<stack_model::failover::Pairings>>,
 }
 
 impl Session {
@@ -171,6 +176,7 @@ impl Session {
             seat: watch::Sender::new(None),
             shutdown: watch::Sender::new(Shutdown::No),
             accepted: Mutex::default(),
+            pairings: watch::Sender::new(None),
         }
     }
 
@@ -222,6 +228,9 @@ impl Session {
         nothing.generation = u64::MAX;
         nothing.tasks.clear();
         nothing.networks.clear();
+        // Other hosts may have the volumes by now, and a fenced container could not even stop.
+        nothing.pairings.superseded.extend(std::mem::take(&mut nothing.pairings.volumes).into_keys());
+        self.pairings.send_replace(Some(nothing.pairings.clone()));
         // Cannot fail: the empty assignment has the highest generation.
         let _ = self.ledger.change(move |ledger| ledger.accept(nothing)).await;
         self.networks.assign(&BTreeMap::new());
@@ -422,7 +431,7 @@ impl Session {
                 continue;
             };
             let generation = assignment.generation;
-            let networks = assignment.networks.clone();
+            let (networks, pairings) = (assignment.networks.clone(), Some(assignment.pairings.clone()));
             let contents = std::mem::take(&mut assignment.contents);
             let files = self.files.clone();
             let accept = move |ledger: &mut Ledger| {
@@ -438,6 +447,7 @@ impl Session {
                 Ok(is_changed) => {
                     after = Some(generation);
                     self.networks.assign(&networks);
+                    self.pairings.send_if_modified(|known| std::mem::replace(known, pairings) != *known);
                     self.contact.made();
                     if is_changed {
                         tracing::debug!(generation, "received a new assignment");
@@ -463,6 +473,7 @@ impl Session {
     async fn reconcile(&self) -> Result<(), ClientError> {
         let mut assignment = self.ledger.lock().await.assignment().clone();
         assignment.registry_credentials.clear();
+        assignment.pairings = Default::default();
         if assignment.generation == 0 {
             // Without an assignment, the agent only reports once it has reached a controller.
             self.contact.made();

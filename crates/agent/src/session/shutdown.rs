@@ -12,6 +12,9 @@ const ANNOUNCEMENT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time for other hosts to apply the announcement, and for a load balancer to see the failing health URL.
 const NOTICE: Duration = Duration::from_secs(5);
 
+/// The time for a last round, and for the stop of the tasks.
+pub const HANDOVER_TIMEOUT: Duration = Duration::from_secs(60);
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Shutdown {
     No,
@@ -21,14 +24,20 @@ pub(super) enum Shutdown {
 }
 
 impl Session {
-    /// Tells the leader that this host shuts down, and returns when its containers may stop.
-    pub async fn leave_load_balancing(&self) {
-        if self.networks.wanted().documents.values().all(|document| document.hosts.len() < 2) {
+    /// Tells the leader that this host shuts down, and returns when its containers may stop. It then moves the leased volumes away, if
+    /// there are any, which ends `handover`.
+    pub async fn leave_load_balancing(&self, handover: Option<impl Future<Output = ()>>) {
+        if handover.is_none() && self.networks.wanted().documents.values().all(|document| document.hosts.len() < 2) {
             return;
         }
         self.shutdown.send_replace(Shutdown::Requested);
         match tokio::time::timeout(ANNOUNCEMENT_TIMEOUT, self.until_shutdown(Shutdown::Announced)).await {
-            Ok(()) => tokio::time::sleep(NOTICE).await,
+            Ok(()) => {
+                let handover = tokio::time::timeout(HANDOVER_TIMEOUT, futures::future::OptionFuture::from(handover));
+                if tokio::join!(tokio::time::sleep(NOTICE), handover).1.is_err() {
+                    tracing::warn!("a leased volume has not moved to its standby host in time, and may fail over");
+                }
+            }
             Err(_) => {
                 tracing::warn!("no leader has taken this host out of load balancing; requests to its tasks may fail")
             }

@@ -31,6 +31,24 @@ pub(super) struct Accepted {
     interval: Duration,
 }
 
+/// Runs `work` on a thread of its own with a higher priority, until the result is dropped.
+pub(crate) fn spawn_urgent(name: &'static str, work: impl AsyncFnOnce() + Send + 'static) -> DropGuard {
+    let stop = CancellationToken::new();
+    let guard = stop.clone().drop_guard();
+    let run = move || {
+        // SAFETY: it takes no pointers. On Linux, 0 is the calling thread. Without the right, the priority stays.
+        unsafe { libc::setpriority(libc::PRIO_PROCESS, 0, NICENESS) };
+        match tokio::runtime::Builder::new_current_thread().enable_all().build() {
+            Ok(runtime) => _ = runtime.block_on(stop.run_until_cancelled(work())),
+            Err(error) => tracing::warn!(%error, "could not start the runtime for {name}"),
+        }
+    };
+    if let Err(error) = std::thread::Builder::new().name(name.to_owned()).spawn(run) {
+        tracing::warn!(%error, "could not start the thread for {name}");
+    }
+    guard
+}
+
 impl Session {
     pub(super) fn note_heartbeat(&self, interval: Duration) {
         *self.accepted.lock() = Some(Accepted { at: Instant::now(), leader: self.leader.address(), interval });
@@ -38,20 +56,8 @@ impl Session {
 
     /// Dropping the result ends the thread.
     pub(super) fn start_standby_heartbeats(self: &Arc<Self>) -> DropGuard {
-        let (session, stop) = (Arc::clone(self), CancellationToken::new());
-        let guard = stop.clone().drop_guard();
-        let run = move || {
-            // SAFETY: it takes no pointers. On Linux, 0 is the calling thread. Without the right, the priority stays.
-            unsafe { libc::setpriority(libc::PRIO_PROCESS, 0, NICENESS) };
-            match tokio::runtime::Builder::new_current_thread().enable_all().build() {
-                Ok(runtime) => _ = runtime.block_on(stop.run_until_cancelled(session.send_while_overdue())),
-                Err(error) => tracing::warn!(%error, "could not start the runtime for heartbeats"),
-            }
-        };
-        if let Err(error) = std::thread::Builder::new().name("heartbeats".to_owned()).spawn(run) {
-            tracing::warn!(%error, "could not start the thread for heartbeats");
-        }
-        guard
+        let session = Arc::clone(self);
+        spawn_urgent("heartbeats", async move || session.send_while_overdue().await)
     }
 
     /// It logs nothing, because the log may wait for a disk.

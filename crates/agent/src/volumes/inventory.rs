@@ -72,6 +72,7 @@ fn read(volumes: &Volumes) -> Inventory {
     let mut inventory = Inventory { removed: volumes.removed(), standbys, ..Inventory::default() };
     for volume in volumes.list().into_iter().filter(|volume| !is_private(volume)) {
         inventory.anonymous.extend(attachment_of(&volume).map(|attachment| (volume.name.clone(), attachment)));
+        inventory.images.extend(volumes.image(&volume.name).map(|_| volume.name.clone()));
         inventory.empty.extend(volumes.is_empty(&volume).then(|| volume.name.clone()));
         inventory.mounts.extend(volume.mounts.map(|(count, nonce)| (volume.name.clone(), MountCount { count, nonce })));
         inventory.volumes.insert(volume.name.clone(), identity(&volume));

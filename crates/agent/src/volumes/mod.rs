@@ -2,6 +2,7 @@
 
 mod backup_hooks;
 pub(crate) mod backups;
+pub mod failover;
 pub(crate) mod inventory;
 pub(crate) mod locks;
 pub(crate) mod recount;

@@ -90,7 +90,7 @@ async fn conforms(root: PathBuf, cgroup: &str) {
         "host".to_owned(),
         networks,
         files,
-        address,
+        (address, stack_agent::failover::Failover::new(engine.clone(), "stackd".into())),
     );
     let outcome = stack_spawn::spawn(async move { conformance(&host, &workload(&digest)).await }).await;
     for container in engine.list() {

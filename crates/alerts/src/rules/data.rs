@@ -9,7 +9,7 @@ use stack_planner::State;
 use stack_planner::access::owners;
 use stack_planner::names::node_name;
 use stack_planner::volumes::moves::LastBackup;
-use stack_planner::volumes::standby;
+use stack_planner::volumes::{inventory, standby};
 
 use super::hosts::lost_key;
 use super::{Finding, host_key};
@@ -59,13 +59,18 @@ pub(super) fn find(state: &State, now: Timestamp) -> Vec<Finding> {
         let finding = finding.since(Some(last.due)).details([problem.clone(), age(Some(last))]);
         findings.push(finding.caused_by([host_key(&name)]));
     }
-    for (name, problem) in standby::status(state, now) {
+    for (name, problem) in stack_impact::standby::status(state, now) {
         let Some(problem) = problem else { continue };
         let copy = match standby::newest(state, &name) {
+            Some(copy) if copy.is_in_sync => "the copy has every acknowledged write".to_owned(),
             Some(copy) => format!("the newest copy is {} old", now.since(copy.taken_at)),
             None => "there is no complete copy".to_owned(),
         };
-        let summary = format!("the standby copy of volume {name} is not up to date");
+        let is_image = inventory::copies(state, &name).any(|(_, copy)| copy.is_image);
+        let summary = match is_image {
+            true => format!("volume {name} is unprotected"),
+            false => format!("the standby copy of volume {name} is not up to date"),
+        };
         let hint = format!("`stack volume inspect {name}` shows its copies");
         let targets = standby::copies(state, &name).filter_map(|copy| lost_key(state, copy.node));
         let finding = of_volume("standby", AlertKind::StandbyOverdue, &name, summary, hint);

@@ -173,8 +173,7 @@ fn a_host_that_flaps_is_one_message_and_a_short_outage_is_none() {
 #[test]
 fn the_host_of_a_database_explains_its_dependents_and_its_copies() {
     let mut spec = with_database();
-    spec.volumes.get_mut("data").unwrap().standby =
-        Some(StandbySpec { every: Milliseconds(60_000), max_pause: Milliseconds(1000) });
+    spec.volumes.get_mut("data").unwrap().standby = Some(StandbySpec::rounds(Milliseconds(60_000), Milliseconds(1000)));
     let mut watched = Watched::with(2, spec);
     let home = u64::try_from(watched.cluster.active("shop/db")[0].node.bits()).unwrap();
     watched.cluster.set_readiness(home, Readiness::Down);
@@ -403,17 +402,34 @@ fn a_backup_is_reported_when_it_is_overdue_and_while_it_fails() {
 }
 
 #[test]
+fn a_volume_that_would_not_fail_over_is_reported_and_critical_once_its_host_is_down() {
+    let mut spec = with_database();
+    let (rounds, max_loss) = (StandbySpec::rounds(Milliseconds(600_000), Milliseconds(1000)), Some(Milliseconds(DAY)));
+    spec.volumes.get_mut("data").unwrap().standby = Some(StandbySpec { auto_failover: true, max_loss, ..rounds });
+    let mut watched = Watched::with(2, spec);
+    assert_eq!(watched.wait(120), ["warning: volume shop_data would not fail over"]);
+    assert!(format!("{:?}", watched.problems()).contains("it needs three controllers"));
+    let home = u64::try_from(watched.cluster.active("shop/db")[0].node.bits()).unwrap();
+    watched.cluster.set_readiness(home, Readiness::Down);
+    assert!(watched.wait(120).iter().any(|title| title.starts_with("critical")));
+    assert!(watched.problems().iter().any(|problem| format!("{problem:?}").contains("shop_data does not fail over")));
+}
+
+#[test]
 fn a_standby_copy_is_reported_while_it_is_old_or_cannot_be_updated() {
     const FIRING: [&str; 1] = ["warning: the standby copy of volume shop_data is not up to date"];
     const RESOLVED: [&str; 1] = ["resolved: the standby copy of volume shop_data is not up to date"];
     let mut spec = with_database();
-    spec.volumes.get_mut("data").unwrap().standby =
-        Some(StandbySpec { every: Milliseconds(60_000), max_pause: Milliseconds(1000) });
+    spec.volumes.get_mut("data").unwrap().standby = Some(StandbySpec::rounds(Milliseconds(60_000), Milliseconds(1000)));
     let mut watched = Watched::with(2, spec);
     let node = node(3 - u64::try_from(watched.cluster.active("shop/db")[0].node.bits()).unwrap());
     let update_copy = |cluster: &mut Cluster| {
         let volumes = [("shop_data".to_owned(), VolumeIdentity { id: Some("first".to_owned()), generation: 1 })].into();
-        let standbys = [("shop_data".to_owned(), StandbyCopy { volumes, taken_at: Some(cluster.now) })].into();
+        let standbys = [(
+            "shop_data".to_owned(),
+            StandbyCopy { volumes, taken_at: Some(cluster.now), replicas: Default::default() },
+        )]
+        .into();
         let inventory = Some(Inventory { standbys, ..Inventory::default() });
         let report = Report { node, generation: cluster.state.generations[&node], tasks: BTreeMap::new(), inventory };
         cluster.must(Command::Report { reports: vec![report] });

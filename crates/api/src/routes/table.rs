@@ -55,8 +55,8 @@ use crate::session::{
 };
 use crate::shipping::{HostMountPreview, HostMountRequest, MountPreview, MountRequest};
 use crate::standby::{
-    ChangesQuery, HostPromoteRequest, OfferRoundRequest, PromoteRequest, PromotedView, ReceiveRoundRequest,
-    ReleaseStandbyRequest, RoundOffer, SetAsideRequest,
+    ChangesQuery, FlushRequest, HostPromoteRequest, OfferRoundRequest, PromoteRequest, PromotedView,
+    ReceiveRoundRequest, ReleaseStandbyRequest, RenewRequest, RenewResponse, RoundOffer, SetAsideRequest,
 };
 use crate::tasks::usage::{HostUsage, NodeUsage};
 use crate::tasks::{
@@ -299,6 +299,7 @@ routes! {
         NODE_ROLE = "POST" "/v1/node/role" Node RoleRequest => RoleResponse, "Issue the certificate for a node's new role";
         NODE_LEAVE = "POST" "/v1/node/leave" Node LeavingRequest => RemovedNodeView, "Remove the calling node from the cluster";
         NODE_HEARTBEAT = "POST" "/v1/node/heartbeat" Node HeartbeatRequest => HeartbeatResponse, "Node heartbeat";
+        NODE_PAIRINGS = "POST" "/v1/node/pairings" Node RenewRequest => RenewResponse, "Report the pairings of a node's volumes, and renew their leases";
         NODE_ASSIGNMENT = "GET" "/v1/node/assignment" ?AssignmentQuery Node none => AssignmentResponse, "Long-poll for a node's assignment";
         NODE_NETWORKS = "POST" "/v1/node/networks" Node NetworksRequest => NetworksResponse, "Long-poll for the member lists of a node's networks";
         NODE_INGRESS = "POST" "/v1/node/ingress" Node IngressRequest => IngressResponse, "Long-poll for the routes and certificates of a node's proxy";
@@ -341,6 +342,8 @@ routes! {
         HOST_VOLUME_FETCH = "POST" "/v1/host/volumes/{volume}/fetch" Controller FetchVolumeRequest => none, "Fetch a volume's data from another host";
         HOST_VOLUME_TRANSFER = "GET" "/v1/host/volumes/{volume}/transfer" ?TransferQuery Member none => (Binary), "Download a volume's data (authorised host only)";
         HOST_VOLUME_SET_ASIDE = "POST" "/v1/host/volumes/{volume}/set-aside" Controller SetAsideRequest => none, "Rename a volume that was superseded by a failover";
+        HOST_VOLUME_FLUSH = "POST" "/v1/host/volumes/{volume}/flush" Controller FlushRequest => none, "Write all data of an unused synchronous volume to its replica";
+        HOST_LEASES = "POST" "/v1/host/leases" Member RenewRequest => RenewResponse, "Renew the leases of volumes whose standby copy is on this host (their host only)";
         HOST_STANDBY_OFFER = "POST" "/v1/host/standbys/{copy}/offer" Controller OfferRoundRequest => RoundOffer, "Allow another host to fetch the changes to volumes";
         HOST_STANDBY_RECEIVE = "POST" "/v1/host/standbys/{copy}/receive" Controller ReceiveRoundRequest => none, "Update a copy with the changes from another host";
         HOST_STANDBY_CHANGES = "POST" "/v1/host/standbys/{copy}/changes" ?ChangesQuery Member (Binary) => (Binary), "Download volume changes (authorised host only)";

@@ -12,6 +12,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::{Pid, Uid};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
+use stack_api::views::VolumeView;
 use tokio::process::Command;
 
 use crate::failure::{ExitCode, Failure};
@@ -20,6 +21,9 @@ use crate::output;
 const APPLICATION: &str = include_str!("../../../../examples/visits/app.yml");
 /// Stacks for the console: one that works, and a release of it that crashes.
 const REPORTS: &str = include_str!("../../../../examples/visits/reports.yml");
+/// A stack whose data survives its host, and the host name of its route.
+const COUNTER: &str = include_str!("../../../../examples/visits/counter.yml");
+const COUNTER_SITE: &str = "counter.test";
 /// The demo application's binaries. Each image contains just one of them.
 const PROGRAMS: [&str; 2] = ["web", "worker"];
 /// The host name of its route.
@@ -170,25 +174,59 @@ impl Stage {
         Err(Failure::new(ExitCode::NotConverged, format!("timed out after {} s: {what}", TIMEOUT.as_secs())))
     }
 
-    async fn visit_all(&self) -> Result<(), Failure> {
-        let ca = self.command(&["ingress", "ca", "--context", &self.name]).output().await?.stdout;
+    /// Visits a site through every host. Returns the pages.
+    async fn visit_all(&self, site: &str) -> Result<Vec<String>, Failure> {
+        let (ca, mut pages) =
+            (self.command(&["ingress", "ca", "--context", &self.name]).output().await?.stdout, Vec::new());
         for address in self.hosts().await? {
             let began = Instant::now();
-            loop {
-                match tokio::time::timeout(Duration::from_secs(2), visit(address, &ca)).await {
-                    Ok(Ok(text)) => break output::data(&format!("https://{SITE}/ at {address}: {}", text.trim_end())),
+            let page = loop {
+                match tokio::time::timeout(Duration::from_secs(2), visit(site, address, &ca)).await {
+                    Ok(Ok(page)) => break page,
                     // The host may still be restarting.
                     _ if began.elapsed() < TIMEOUT => tokio::time::sleep(Duration::from_millis(100)).await,
                     _ => {
                         return Err(Failure::new(
                             ExitCode::Failed,
-                            format!("https://{SITE}/ is not responding at {address}"),
+                            format!("https://{site}/ is not responding at {address}"),
                         ));
                     }
                 }
-            }
+            };
+            output::data(&format!("https://{site}/ at {address}: {}", page.trim_end()));
+            pages.push(page);
         }
-        Ok(())
+        Ok(pages)
+    }
+
+    /// Deploys the counter. Returns its host once another one can take over, or `None` if this machine cannot mirror a volume.
+    async fn deploy_counter(&self) -> Result<Option<String>, Failure> {
+        let nodes: Vec<serde_json::Value> = Self::read(self.command(&["node", "ls", "--context", &self.name])).await?;
+        if let Some(problem) = nodes.iter().find_map(|node| node.pointer("/description/mirror_problem")?.as_str()) {
+            output::data(&format!("skipped, because this machine cannot mirror a volume: {problem}"));
+            return Ok(None);
+        }
+        let file = self.directory.join("counter.yml");
+        fs::write(&file, COUNTER)?;
+        self.show(&["deploy", &file.to_string_lossy()]).await?;
+        let began = Instant::now();
+        while began.elapsed() < TIMEOUT {
+            let volumes: Vec<VolumeView> = Self::read(self.command(&["volume", "ls", "--context", &self.name])).await?;
+            let is_armed =
+                |volume: &VolumeView| volume.standby.as_ref().is_some_and(|standby| standby.armed == Some(true));
+            if let Some(volume) = volumes.into_iter().find(is_armed) {
+                self.show(&["volume", "ls"]).await?;
+                return Ok(volume.nodes.into_iter().next());
+            }
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+        Err(Failure::new(ExitCode::NotConverged, "the counter's volume has no standby copy"))
+    }
+
+    /// The counts that the hosts serve, one after another.
+    async fn count_visits(&self) -> Result<Vec<u64>, Failure> {
+        let count = |page: &String| page.split_whitespace().next_back()?.parse().ok();
+        Ok(self.visit_all(COUNTER_SITE).await?.iter().filter_map(count).collect())
     }
 
     fn import_file(&self, images: &Path, name: &str) -> std::io::Result<PathBuf> {
@@ -246,7 +284,7 @@ impl Stage {
         // Some requests for the charts. They fail while a host is down.
         let visits = async {
             for address in addresses.iter().cycle().take(DEMO_VISITS) {
-                let _ = tokio::time::timeout(Duration::from_secs(1), visit(*address, &ca)).await;
+                let _ = tokio::time::timeout(Duration::from_secs(1), visit(SITE, *address, &ca)).await;
                 tokio::time::sleep(Duration::from_secs(1)).await;
             }
             std::future::pending().await
@@ -264,7 +302,7 @@ impl Stage {
 
         heading("Every host serves HTTPS for the name in the stack file");
         self.show(&["ingress", "ls"]).await?;
-        self.visit_all().await?;
+        self.visit_all(SITE).await?;
 
         heading("Deploy the same file again: nothing changes");
         self.show(&["deploy", &file]).await?;
@@ -287,20 +325,32 @@ impl Stage {
         .await?;
         self.show(&["ps", "visits"]).await?;
 
+        heading("A second stack counts visits in a volume that is mirrored to another host");
+        let data_host = self.deploy_counter().await?;
+        let counted = if data_host.is_some() { self.count_visits().await?.pop() } else { None };
+        let lost = data_host.as_deref().unwrap_or("node3");
+
         heading("A host loses power: its tasks are rescheduled");
-        self.dev(&["kill", "node3"]).await?;
+        self.dev(&["kill", lost]).await?;
         let elsewhere = |tasks: &[Task]| {
-            let there =
-                |task: &&Task| task.service == "visits/web" && task.ready && task.node.as_deref() != Some("node3");
+            let there = |task: &&Task| task.service == "visits/web" && task.ready && task.node.as_deref() != Some(lost);
             tasks.iter().filter(there).count() == 3
         };
         let took = self.wait_for("web does not have three ready tasks on the other hosts", elsewhere).await?;
         output::data(&format!("healed after {} ms", took.as_millis()));
         self.show(&["ps", "visits"]).await?;
-        self.visit_all().await?;
+        self.visit_all(SITE).await?;
+
+        if let Some(counted) = counted {
+            heading("That host had the counter's data: the mirror takes over, and the count continues");
+            if self.count_visits().await?.first().is_none_or(|count| *count <= counted) {
+                return Err(Failure::new(ExitCode::Failed, format!("the count has not continued after {counted}")));
+            }
+            self.show(&["volume", "ls"]).await?;
+        }
 
         heading("The host returns, and no task is duplicated");
-        self.dev(&["restart", "node3"]).await?;
+        self.dev(&["restart", lost]).await?;
         let began = Instant::now();
         while began.elapsed() < TIMEOUT {
             let nodes: Result<Vec<Node>, Failure> =
@@ -313,7 +363,10 @@ impl Stage {
         self.show(&["node", "ls"]).await?;
         self.show(&["logs", "visits/web", "--tail", "2"]).await?;
 
-        heading("Remove the stack, then the hosts");
+        heading("Remove the stacks, then the hosts");
+        if data_host.is_some() {
+            self.show(&["rm", "counter"]).await?;
+        }
         self.show(&["rm", "visits"]).await
     }
 
@@ -332,9 +385,9 @@ impl Stage {
 }
 
 /// Fetches the page that a host serves.
-async fn visit(address: Ipv4Addr, ca: &[u8]) -> reqwest::Result<String> {
+async fn visit(site: &str, address: Ipv4Addr, ca: &[u8]) -> reqwest::Result<String> {
     stack_tls::install_provider();
-    let client = reqwest::Client::builder().no_proxy().resolve(SITE, (address, 443).into());
+    let client = reqwest::Client::builder().no_proxy().resolve(site, (address, 443).into());
     let client = client.tls_certs_only([reqwest::Certificate::from_pem(ca)?]).build()?;
-    client.get(format!("https://{SITE}/")).send().await?.error_for_status()?.text().await
+    client.get(format!("https://{site}/")).send().await?.error_for_status()?.text().await
 }

@@ -320,7 +320,7 @@ async fn wait_for_standbys(client: &Client, node: &str, timeouts: Timeouts) -> R
         let volumes: Vec<VolumeView> = lookup::list(client, routes::VOLUMES).await?;
         let standbys = volumes.iter().filter_map(|volume| Some((&volume.name, volume.standby.as_ref()?)));
         let left: Vec<_> = standbys.filter(|(_, standby)| standby.node.as_deref() == Some(node)).collect();
-        if left.iter().all(|(_, standby)| standby.problem.is_some()) {
+        if left.iter().all(|(_, standby)| standby.problem.is_some() && !standby.catching_up) {
             for (name, standby) in left {
                 let problem = standby.problem.as_deref().unwrap_or_default();
                 output::progress(&format!("the only standby copy of {name} stays on the node: {problem}"));

@@ -35,7 +35,7 @@ fn destination(name: &str, standby: Option<StandbyView>) -> Result<String, Failu
                 "if the volume's host is lost, use `stack volume promote {name}`; otherwise `stack volume move {name}`"
             ),
         ),
-        Some(StandbyView { node: None, .. }) => {
+        Some(StandbyView { node: None, .. } | StandbyView { in_sync: Some(false), .. }) => {
             rejected("its first standby copy is not complete yet", "`stack volume ls` shows when it is")
         }
         Some(StandbyView { node: Some(node), .. }) => Ok(node),
@@ -51,8 +51,8 @@ pub async fn failover(client: &Client, name: &str, timeout: Duration) -> Result<
         let VolumeView { nodes, standby, .. } = find(client, name).await?;
         match standby {
             None => break "`x-stack-standby` was removed".to_owned(),
-            Some(StandbyView { problem: Some(problem), .. }) => break problem,
-            Some(StandbyView { node: Some(node), .. }) if !nodes.contains(&node) => {
+            Some(StandbyView { problem: Some(problem), catching_up: false, .. }) => break problem,
+            Some(StandbyView { node: Some(node), in_sync: None | Some(true), .. }) if !nodes.contains(&node) => {
                 output::progress(&format!("its standby copy is on {node}"));
                 return Ok(ExitCode::Done);
             }
@@ -71,7 +71,7 @@ mod tests {
 
     #[test]
     fn only_a_complete_copy_without_a_problem_is_a_destination() {
-        let good = StandbyView { node: Some("b".to_owned()), taken_at: None, problem: None, promoting: false };
+        let good = StandbyView { node: Some("b".to_owned()), ..StandbyView::default() };
         assert_eq!(destination("rows", Some(good.clone())).ok().as_deref(), Some("b"));
         for (standby, reason) in [
             (None, "it has no standby copy"),

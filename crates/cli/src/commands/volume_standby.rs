@@ -17,10 +17,16 @@ pub fn column(standby: Option<&StandbyView>, now: Timestamp) -> String {
     let Some(standby) = standby else { return "-".to_owned() };
     let copy = match (&standby.node, standby.taken_at) {
         _ if standby.promoting => "being promoted".to_owned(),
+        (Some(node), _) if standby.in_sync == Some(true) => format!("{node}, in sync"),
         (Some(node), Some(taken_at)) => format!("{node}, {} old", output::ago(taken_at, now)),
         _ => "none yet".to_owned(),
     };
-    standby.problem.as_ref().map_or_else(|| copy.clone(), |problem| format!("{copy}: {problem}"))
+    match (&standby.problem, &standby.failover_problem) {
+        (Some(problem), _) => format!("{copy}: {problem}"),
+        (None, Some(problem)) if standby.node.is_some() => format!("{copy}; no failover: {problem}"),
+        (None, None) if standby.armed == Some(true) => format!("{copy}, fails over"),
+        (None, _) => copy,
+    }
 }
 
 fn utc(time: Timestamp) -> String {
@@ -32,6 +38,7 @@ fn utc(time: Timestamp) -> String {
 fn loss(promoted: &PromotedView) -> String {
     let from = utc(promoted.taken_at);
     match (&promoted.former_node, promoted.down_since) {
+        _ if promoted.in_sync => "the copy has every acknowledged write".to_owned(),
         (Some(node), Some(down)) => format!(
             "writes after {from} may be lost: the {} before {node} was declared down, and any later ones",
             down.since(promoted.taken_at)
@@ -107,11 +114,19 @@ mod tests {
     fn the_age_of_a_copy_and_the_window_of_lost_writes_are_stated() {
         let (node, taken_at) = ("b".to_owned(), Timestamp(60_000));
         let problem = Some("a is down".to_owned());
-        let view = StandbyView { node: Some(node.clone()), taken_at: Some(taken_at), problem, promoting: false };
+        let view =
+            StandbyView { node: Some(node.clone()), taken_at: Some(taken_at), problem, ..StandbyView::default() };
         assert_eq!(column(Some(&view), Timestamp(102_000)), "b, 42s old: a is down");
         let (previous_node, down_since) = (Some("a".to_owned()), Some(Timestamp(95_000)));
         assert_eq!(
-            loss(&PromotedView { volumes: Vec::new(), node, taken_at, former_node: previous_node, down_since }),
+            loss(&PromotedView {
+                volumes: Vec::new(),
+                node,
+                taken_at,
+                former_node: previous_node,
+                down_since,
+                in_sync: false
+            }),
             "writes after 1970-01-01 00:01:00 UTC may be lost: the 35s before a was declared down, and any later ones"
         );
     }

@@ -11,8 +11,9 @@ use nix::unistd::Pid;
 
 use super::process::Identity;
 
-/// Timeout for processes to freeze or exit.
+/// Timeout for processes to exit.
 const TIMEOUT: Duration = Duration::from_secs(20);
+const FREEZE_TIMEOUT: Duration = Duration::from_millis(300);
 /// Poll interval while waiting for the kernel.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
@@ -28,12 +29,9 @@ pub enum CgroupError {
         path: PathBuf,
         source: io::Error,
     },
-    /// Processes did not exit or freeze in time.
-    #[error("{count} processes in {} did not {what}, for example {example}", cgroup.display())]
+    #[error("{count} processes in {} did not die, for example {example}", cgroup.display())]
     Unresponsive {
         cgroup: PathBuf,
-        /// The expected action: `die` or `stop`.
-        what: &'static str,
         count: usize,
         /// The pid of one of the processes.
         example: i32,
@@ -172,7 +170,7 @@ impl Hierarchies {
     /// Freezes or thaws a cgroup, and waits until it is frozen. A missing cgroup counts as empty.
     ///
     /// # Errors
-    /// Fails if the kernel rejects the write or the processes do not freeze.
+    /// Fails if the kernel rejects the write.
     pub fn freeze(&self, cgroup: &Path, frozen: bool) -> Result<(), CgroupError> {
         let Some(hierarchy) = self.freezer() else { return Ok(()) };
         let directory = hierarchy.mount.join(cgroup);
@@ -196,13 +194,16 @@ impl Hierarchies {
                 fs::read_to_string(&path).map_or(true, |text| text.trim() == "FROZEN")
             }
         };
-        if !frozen || wait_until(stopped) { Ok(()) } else { Err(self.unresponsive(cgroup, "stop")) }
+        // A process that waits for a disk of the frozen host is never reported as frozen. It runs no further either.
+        let deadline = Instant::now() + FREEZE_TIMEOUT;
+        wait_until(|| !frozen || stopped() || Instant::now() > deadline);
+        Ok(())
     }
 
-    fn unresponsive(&self, cgroup: &Path, what: &'static str) -> CgroupError {
+    fn unresponsive(&self, cgroup: &Path) -> CgroupError {
         let left = self.processes(cgroup);
         let example = left.first().copied().unwrap_or(0);
-        CgroupError::Unresponsive { cgroup: cgroup.to_owned(), what, count: left.len(), example }
+        CgroupError::Unresponsive { cgroup: cgroup.to_owned(), count: left.len(), example }
     }
 
     /// Thaws a cgroup and its descendants, including those that the host's daemon froze: on cgroup v1, frozen processes
@@ -245,7 +246,7 @@ impl Hierarchies {
         kill_all();
         self.thaw_below(cgroup);
         let gone = kill_all;
-        if wait_until(gone) { Ok(()) } else { Err(self.unresponsive(cgroup, "die")) }
+        if wait_until(gone) { Ok(()) } else { Err(self.unresponsive(cgroup)) }
     }
 
     /// Removes a cgroup and its descendants from every hierarchy. Succeeds if it does not exist.

@@ -7,6 +7,7 @@ mod certificates;
 pub(crate) mod driver;
 mod event_files;
 pub(crate) mod events;
+mod failover;
 pub mod incarnations;
 mod jobs;
 mod members;
@@ -69,6 +70,11 @@ struct Inner {
     resigned: Mutex<Option<Instant>>,
     /// The incarnation that represents each node.
     incarnations: Mutex<Incarnations>,
+    /// The leases that this controller has granted.
+    arbiter: Mutex<stack_leader::failover::Arbiter>,
+    /// A host has reported a change of its pairings.
+    pairings_changed: tokio::sync::Notify,
+    full_disks: Mutex<stack_leader::standby::FullDisks>,
     /// The hosts that have or are receiving image blobs.
     sources: Mutex<Sources>,
     /// The last report of each node about its disk and OOM kills.
@@ -108,6 +114,9 @@ impl Control {
             suspects: watch::Sender::default(),
             resigned: Mutex::default(),
             incarnations,
+            arbiter: Mutex::default(),
+            pairings_changed: tokio::sync::Notify::new(),
+            full_disks: Mutex::default(),
             sources: Mutex::default(),
             reports,
             resources: Mutex::default(),
@@ -273,6 +282,7 @@ fn steps() -> Vec<NamedStep> {
         NamedStep::new("image-pruning", |_| Proposing(images::Pruning::default())),
         NamedStep::new("volume-moves", |_| moves::Moves::default()),
         NamedStep::new("standby-copies", |_| standby::Standbys::default()),
+        NamedStep::new("failover", |control| failover::Failovers(control.clone())),
         NamedStep::new("backups", |_| backups::Backups::default()),
         NamedStep::new("upgrade", |_| upgrade::Upgrades::default()),
         NamedStep::new("network-conversion", |_| Proposing(stack_leader::conversion::Watchdog::default())),

@@ -1,22 +1,25 @@
 //! Executes volume moves: the source offers its data, the target fetches it, and the result is committed. Every step is
 //! idempotent, so a new leader can continue.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use stack_api::standby::{HostPromoteRequest, RoundMode, SetAsideRequest};
+use stack_api::standby::{FlushRequest, HostPromoteRequest, RoundMode, SetAsideRequest};
 use stack_api::volumes::{FetchVolumeRequest, OfferVolumeRequest};
 use stack_api::{ErrorBody, ErrorCode, routes};
 use stack_faults::Backoff;
 use stack_identity::mesh::MeshError;
+use stack_impact::standby::{Group, groups};
+use stack_model::failover::PairingStage;
 use stack_model::node::{PROTOCOL_0_2, PROTOCOL_0_4};
 use stack_model::{Milliseconds, Node, NodeId};
 use stack_planner::plan::volume_steps::{VolumeStep, steps};
 use stack_planner::volumes::moves::{Transfer, VolumeChange, VolumeMove, of_generation};
-use stack_planner::volumes::standby::{self, Group, Promotion};
-use stack_planner::volumes::{Volume, inventory};
+use stack_planner::volumes::standby::{self, Promotion};
+use stack_planner::volumes::{Volume, inventory, pairing};
 use stack_planner::{Command, State};
 
 use super::Control;
@@ -30,6 +33,9 @@ const MAX_BACKOFF: Duration = Duration::from_secs(30);
 /// A copy between two live hosts is abandoned after this many failures. The source still has the data and can run the
 /// tasks.
 const ATTEMPTS: u32 = 6;
+
+/// The time in which a host reports how its mirror gets on with a new standby host.
+const PAIRING_TIME: Milliseconds = Milliseconds::from_seconds(5);
 
 type Named = (String, VolumeStep);
 
@@ -138,21 +144,63 @@ impl Control {
         self.ask(to, http::Method::POST, (routes::HOST_VOLUME_FETCH.path, name, ""), &fetch).await
     }
 
+    /// A mirrored volume moves by way of its replica, and any other by rounds.
     async fn copy_changes(&self, state: &State, moving: &VolumeMove) -> Result<(), ErrorBody> {
-        let volumes = &of_generation(state, moving.generation);
+        let (mut volumes, groups) = (of_generation(state, moving.generation), groups(state));
+        let (from, to, name) =
+            (find(state, moving.from)?, find(state, moving.to)?, volumes.first().cloned().unwrap_or_default());
+        let mirrored = groups.iter().filter(|group| group.can_mirror_to(state, to)).flat_map(|group| &group.mirrored);
+        let mut replicas = BTreeMap::new();
+        for name in mirrored.filter(|name| volumes.contains(*name)) {
+            replicas.extend(self.replica_on(name, moving).await?.map(|epoch| (name, epoch)));
+        }
+        volumes.retain(|name| !replicas.contains_key(name));
         // A pre-copy must not make a standby copy on the target host inconsistent.
-        let is_standby = |group: &Group| {
-            volumes.first() == Some(&group.name)
+        let is_standby = |group: &&Group| {
+            name == group.name
                 && group.copy_on(state, moving.to).is_some_and(|copy| copy.taken_at.is_some())
                 && state.volumes.get(&group.name).is_some_and(|home| home.standby_problem.is_none())
         };
-        let (mode, generation) = match standby::groups(state).into_iter().find(is_standby) {
+        let (mode, generation) = match groups.iter().find(is_standby) {
             _ if moving.transfer == Transfer::Remainder => (RoundMode::Stopped, Some(moving.generation)),
             Some(group) => (RoundMode::Paused { max_pause: group.spec.max_pause }, None),
             None => (RoundMode::Live, None),
         };
-        self.round(Round { volumes, from: moving.from, to: moving.to, mode, interval: Milliseconds(0), generation })
-            .await
+        if !volumes.is_empty() {
+            let (name, volumes, interval) = (&name, &volumes, Milliseconds(0));
+            self.round(Round { name, volumes, from: from.id, to: to.id, mode, interval, generation }).await?;
+        }
+        let Some(generation) = generation.filter(|_| !replicas.is_empty()) else { return Ok(()) };
+        for (name, &epoch) in &replicas {
+            let path = (routes::HOST_VOLUME_FLUSH.path, name.as_str(), "");
+            self.ask::<()>(from, http::Method::POST, path, &FlushRequest { epoch }).await?;
+        }
+        let request = HostPromoteRequest { volumes: replicas.into_keys().cloned().collect(), generation };
+        self.ask(to, http::Method::POST, (routes::HOST_STANDBY_PROMOTE.path, &name, ""), &request).await
+    }
+
+    /// The epoch of a replica that is in sync on the target of a move. Only the pre-copy waits for one: after it the tasks are stopped, and
+    /// an earlier attempt may have promoted it.
+    async fn replica_on(&self, name: &str, moving: &VolumeMove) -> Result<Option<u64>, ErrorBody> {
+        let mut states = self.inner.store.watch();
+        loop {
+            let state = Arc::clone(&states.borrow_and_update());
+            let pairing = pairing::of(&state, name).filter(|one| one.terms.mirrored && one.terms.standby == moving.to);
+            let epoch = pairing.filter(|one| one.stage == PairingStage::Confirmed).map(|one| one.epoch);
+            let is_mirrored = || groups(&state).iter().any(|group| group.mirrored.contains(name));
+            if epoch.is_some() || moving.transfer == Transfer::Remainder || !is_mirrored() {
+                return Ok(epoch);
+            }
+            // The problem may still be that of the previous standby host.
+            let is_settled = pairing.is_some_and(|one| self.inner.store.time().since(one.since) > PAIRING_TIME);
+            if let Some(problem) =
+                state.volumes.get(name).and_then(|volume| volume.standby_problem.clone()).filter(|_| is_settled)
+            {
+                return Err(ErrorBody::new(ErrorCode::Upstream, problem));
+            }
+            let _ = tokio::time::timeout(PAIRING_TIME.to_duration(), states.changed()).await;
+            tokio::time::sleep(INITIAL_BACKOFF / 5).await;
+        }
     }
 
     async fn promote(&self, state: &State, node: NodeId, promotion: &Promotion) -> Result<(), ErrorBody> {

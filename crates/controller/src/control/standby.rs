@@ -4,15 +4,14 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use parking_lot::Mutex;
 use stack_api::standby::{OfferRoundRequest, ReceiveRoundRequest, ReleaseStandbyRequest, RoundMode};
 use stack_api::{ErrorBody, ErrorCode, routes};
 use stack_faults::Backoff;
-use stack_leader::standby::{FullDisks, StandbyStep, steps};
+use stack_impact::standby::Group;
+use stack_leader::standby::{StandbyStep, steps};
 use stack_model::{Milliseconds, NodeId};
-use stack_planner::volumes::inventory;
 use stack_planner::volumes::moves::VolumeChange;
-use stack_planner::volumes::standby::Group;
+use stack_planner::volumes::{inventory, standby};
 use stack_planner::{Command, State};
 
 use super::Control;
@@ -32,7 +31,8 @@ const FAILURES_UNTIL_PROBLEM: u32 = 2;
 
 /// One update of a copy.
 pub(super) struct Round<'a> {
-    /// The first volume's name identifies the copy.
+    /// The name of the copy.
+    pub name: &'a str,
     pub volumes: &'a BTreeSet<String>,
     pub from: NodeId,
     pub to: NodeId,
@@ -51,16 +51,15 @@ fn backoff(failures: u32) -> Duration {
 #[derive(Default)]
 pub(super) struct Standbys {
     jobs: Jobs<StandbyStep>,
-    full: Arc<Mutex<FullDisks>>,
 }
 
 impl Step for Standbys {
     async fn pass(&mut self, control: &Control, state: Arc<State>) -> Pass {
-        let desired = steps(&state, &self.full.lock(), control.inner.store.time());
+        let desired = steps(&state, &control.inner.full_disks.lock(), control.inner.store.time());
         self.jobs.reconcile(desired, |step| {
-            let (control, full) = (control.clone(), Arc::clone(&self.full));
+            let control = control.clone();
             async move {
-                control.run_standby_step(step, &full).await;
+                control.run_standby_step(step).await;
                 // The step remains desired until its host reports the result.
                 std::future::pending().await
             }
@@ -74,16 +73,22 @@ impl Step for Standbys {
 }
 
 impl Control {
-    async fn run_standby_step(self, step: StandbyStep, full: &Mutex<FullDisks>) {
+    async fn run_standby_step(self, step: StandbyStep) {
         match step {
-            StandbyStep::Update { group, target } => self.update_standby(&group, target, full).await,
+            StandbyStep::Update { group, target } => self.update_standby(&group, target).await,
             StandbyStep::Release { node, name, copy, keep_data } => {
                 let request = ReleaseStandbyRequest { copy, keep_data };
                 for failures in 1.. {
                     let state = self.inner.store.state();
                     let Ok(node) = find(&state, node) else { return };
                     let path = (routes::HOST_STANDBY_RELEASE.path, name.as_str(), "");
-                    let Err(error) = self.ask::<()>(node, http::Method::POST, path, &request).await else { return };
+                    let release = async {
+                        if !keep_data {
+                            self.reach_sources(&state, request.copy.volumes.keys()).await?;
+                        }
+                        self.ask::<()>(node, http::Method::POST, path, &request).await
+                    };
+                    let Err(error) = release.await else { return };
                     tracing::warn!(copy = name, error = error.message, "could not release a standby copy");
                     tokio::time::sleep(backoff(failures)).await;
                 }
@@ -91,15 +96,27 @@ impl Control {
         }
     }
 
-    async fn update_standby(&self, group: &Group, to: NodeId, full: &Mutex<FullDisks>) {
+    /// A host that has just died still counts as up, and the standby copy would be the last one.
+    async fn reach_sources(&self, state: &State, volumes: impl Iterator<Item = &String>) -> Result<(), ErrorBody> {
+        let sources: BTreeSet<NodeId> = volumes.filter_map(|name| standby::source(state, name)).collect();
+        for source in sources.iter().filter_map(|id| state.nodes.get(id)).filter(|node| state.is_up(node.id)) {
+            self.ask::<serde::de::IgnoredAny>(source, http::Method::GET, (routes::HOST_NETWORKS.path, "", ""), &())
+                .await?;
+        }
+        Ok(())
+    }
+
+    async fn update_standby(&self, group: &Group, to: NodeId) {
         let (state, every) = (self.inner.store.state(), group.spec.every.to_duration());
         let is_recent = |name: &String| {
-            let found = stack_planner::volumes::standby::copies(&state, name).find(|found| found.node == to)?;
+            let found = standby::copies(&state, name).find(|found| found.node == to)?;
             every.checked_sub(self.inner.store.time().since(found.taken_at).to_duration())
         };
         // A new leader keeps the existing schedule.
-        let mut wait = group.volumes.iter().map(is_recent).min().flatten().unwrap_or_default();
-        let (volumes, from, interval) = (&group.volumes, group.source, group.spec.every);
+        let volumes = &group.in_rounds();
+        let mut wait = volumes.iter().map(is_recent).min().flatten().unwrap_or_default();
+        // The problems of a mirrored volume are those of its mirror.
+        let (first, from, interval) = (volumes.first().unwrap_or(&group.name), group.source, group.spec.every);
         let mode = RoundMode::Paused { max_pause: group.spec.max_pause };
         let mut failures = 0;
         loop {
@@ -116,11 +133,11 @@ impl Control {
             };
             let _ = tokio::time::timeout(wait, vanished).await;
             let start = Instant::now();
-            match self.round(Round { volumes, from, to, mode, interval, generation: None }).await {
+            match self.round(Round { name: &group.name, volumes, from, to, mode, interval, generation: None }).await {
                 Ok(()) => {
                     (failures, wait) = (0, every.saturating_sub(start.elapsed()).max(MIN_GAP));
-                    full.lock().note_success(&group.name, to);
-                    self.note_standby_problem(&group.name, None).await;
+                    self.inner.full_disks.lock().note_success(&group.name, to);
+                    self.note_standby_problem(first, None).await;
                 }
                 Err(error) => {
                     failures += 1;
@@ -130,9 +147,9 @@ impl Control {
                         // Each attempt may pause the service.
                         wait = wait.max(every.min(MAX_BACKOFF));
                         if error.code == ErrorCode::Unprocessable {
-                            full.lock().note_failure(&group.name, to, self.inner.store.time());
+                            self.inner.full_disks.lock().note_failure(&group.name, to, self.inner.store.time());
                         }
-                        self.note_standby_problem(&group.name, Some(error.message)).await;
+                        self.note_standby_problem(first, Some(error.message)).await;
                     }
                 }
             }
@@ -150,8 +167,8 @@ impl Control {
 
     /// The source offers its changes, and the target fetches them.
     pub(super) async fn round(&self, round: Round<'_>) -> Result<(), ErrorBody> {
-        let Round { volumes, from, to, mode, interval, generation } = round;
-        let (state, name) = (self.inner.store.state(), volumes.first().map_or("", String::as_str));
+        let Round { name, volumes, from, to, mode, interval, generation } = round;
+        let state = self.inner.store.state();
         let (source, target) = (find(&state, from)?, find(&state, to)?);
         let taken_at = (mode != RoundMode::Live).then(|| self.inner.store.time());
         let expected = volumes.iter().map(|name| (name.clone(), inventory::expected(&state, name, from))).collect();

@@ -214,7 +214,8 @@ pub async fn follow(request: Request, next: Next) -> Response {
     let mut response = next.run(request).instrument(span.clone()).await;
     let status = response.status().as_u16();
     span.in_scope(|| {
-        if method != Method::GET && path.starts_with("/v1/") && !path.starts_with("/v1/node/") {
+        let is_routine = path.starts_with("/v1/node/") || path == stack_api::routes::HOST_LEASES.path;
+        if method != Method::GET && path.starts_with("/v1/") && !is_routine {
             tracing::info!(status, "responded");
         } else {
             tracing::debug!(status, "responded");

@@ -8,13 +8,15 @@ use std::time::Duration;
 
 use axum::response::Response;
 use axum::{Extension, Router};
+use futures::future::BoxFuture;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto;
 use hyper_util::service::TowerToHyperService;
 use rustls_pki_types::CertificateDer;
 use stack_api::client::{CONNECTION_WINDOW, STREAM_WINDOW};
 use stack_identity::empty_chunks::WithoutEmptyChunks;
-use stack_identity::{Credentials, CredentialsError, Peer, PeerCertificate, Trust};
+use stack_identity::{Credentials, CredentialsError, Peer, PeerCertificate, Trust, link};
+use stack_model::NodeId;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream, UnixListener};
 use tokio::sync::{Semaphore, watch};
@@ -111,7 +113,27 @@ pub async fn serve_tls(
     router: Router,
     stop: CancellationToken,
 ) -> Result<(), CredentialsError> {
-    let acceptor = TlsAcceptor::from(Arc::new(credentials.server_config()?));
+    serve_tls_and_links(listener, credentials, router, None, stop).await
+}
+
+/// Takes a [link](stack_identity::link) from the node with this certificate.
+pub type LinkHandler =
+    Arc<dyn Fn(NodeId, tokio_rustls::server::TlsStream<TcpStream>) -> BoxFuture<'static, ()> + Send + Sync>;
+
+/// [`serve_tls`], where other hosts may also open links.
+///
+/// # Errors
+/// Fails if the credentials are invalid for TLS.
+pub async fn serve_tls_and_links(
+    listener: TcpListener,
+    credentials: &Credentials,
+    router: Router,
+    links: Option<LinkHandler>,
+    stop: CancellationToken,
+) -> Result<(), CredentialsError> {
+    let mut config = credentials.server_config()?;
+    config.alpn_protocols.extend(links.as_ref().map(|_| link::PROTOCOL.to_vec()));
+    let acceptor = TlsAcceptor::from(Arc::new(config));
     let connections = TaskTracker::new();
     let (handshakes, strangers) = (Arc::new(Semaphore::new(MAX_HANDSHAKES)), Arc::new(Semaphore::new(MAX_ANONYMOUS)));
     while let Some((stream, address)) = accept(&stop, || listener.accept()).await {
@@ -120,7 +142,7 @@ pub async fn serve_tls(
             continue;
         };
         let (acceptor, router, stop) = (acceptor.clone(), router.clone(), stop.clone());
-        let (strangers, mut trust) = (Arc::clone(&strangers), credentials.trust());
+        let (strangers, mut trust, links) = (Arc::clone(&strangers), credentials.trust(), links.clone());
         connections.spawn(async move {
             let shaken = stop.run_until_cancelled(tls_handshake(stream, address, &acceptor)).await;
             drop(handshake);
@@ -133,6 +155,12 @@ pub async fn serve_tls(
                 }
                 Err(error) => return tracing::warn!(%address, reason = stack_api::error::full_text(&error), "refused: the certificate is not valid"),
             };
+            if stream.get_ref().1.alpn_protocol() == Some(link::PROTOCOL) {
+                if let (Peer::Node { id, .. }, Some(links)) = (&peer, links) {
+                    stop.run_until_cancelled(links(*id, stream)).await;
+                }
+                return;
+            }
             let is_stranger = matches!(peer, Peer::Anonymous | Peer::Ended(_));
             let (authenticated, close) = (CancellationToken::new(), stop.child_token());
             let socket = peer.node().and_then(|_| stream.get_ref().0.as_fd().try_clone_to_owned().ok()).map(Arc::new);

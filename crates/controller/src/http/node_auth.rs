@@ -36,6 +36,7 @@ macro_rules! named {
 
 named!(
     stack_api::alerts::ResourceReport,
+    stack_api::standby::RenewRequest,
     AccessRequest,
     AllNetworksQuery,
     AssignmentQuery,

@@ -261,6 +261,7 @@ fn sessions() -> Vec<Endpoint<()>> {
         json!(NODE_REGISTER => session::register, OwnBody(body)),
         json!(NODE_ROLE => roles::certify, OwnBody(body)),
         json!(NODE_LEAVE => nodes::leave, OwnBody(body)),
+        json!(NODE_PAIRINGS => standby::renew, OwnBody(body)),
         json!(NODE_HEARTBEAT => session::heartbeat, OwnBody(body)),
         json!(NODE_ASSIGNMENT => session::assignment, OwnQuery(query)),
         json!(NODE_NETWORKS => session::networks, OwnBody(body)),

@@ -82,7 +82,7 @@ pub(super) fn of_node(state: &State, node: &Node, now: Timestamp) -> Vec<Finding
 
 /// Cluster-wide findings, which are not specific to a host.
 pub(super) fn of_cluster(state: &State, now: Timestamp) -> Vec<Finding> {
-    let standbys = standby::status(state, now).into_iter().filter_map(|(name, problem)| {
+    let standbys = stack_impact::standby::status(state, now).into_iter().filter_map(|(name, problem)| {
         let text = format!("the standby copy of volume {name} is not up to date: {}", problem?);
         Some(Finding::of(
             "standby",

@@ -105,6 +105,7 @@ pub(super) fn readable(state: &State, mut description: NodeDescription) -> NodeD
     if !state.controllers_support(PROTOCOL_0_4) {
         (description.shutting_down, description.behind_nat) = (false, false);
         description.private_addresses.clear();
+        description.mirror_problem = None;
     }
     description
 }

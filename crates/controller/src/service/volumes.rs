@@ -17,7 +17,7 @@ use stack_planner::names::node_name;
 use stack_planner::volumes::moves::{Transfer, VolumeChange};
 use stack_planner::volumes::{
     CopyState, KeptReason, Volume, VolumeCopy, copies, inventory, is_host_path, location, losses, services,
-    spec as volume_spec, standby, tasks, users,
+    spec as volume_spec, tasks, users,
 };
 use stack_planner::{Command, Rejected};
 
@@ -102,7 +102,7 @@ pub async fn list(context: &Context, query: VolumesQuery) -> Result<Vec<VolumeVi
             }
         }
     }
-    let standbys = standby::status(&state, context.store.time());
+    let standbys = super::standby::Standbys::new(&state, context.store.time());
     let named = |nodes: BTreeSet<NodeId>| nodes.into_iter().map(|node| node_name(&state, node)).collect();
     let view = |name: &str| {
         let (found, volume) = (copies::of(&state, name), state.volumes.get(name));
@@ -120,7 +120,7 @@ pub async fn list(context: &Context, query: VolumesQuery) -> Result<Vec<VolumeVi
             moving: moving(&state, name).0,
             failed_move: moving(&state, name).1,
             backup: volume.and_then(last_backup),
-            standby: super::standby::view(&state, &standbys, name),
+            standby: standbys.view(&state, name),
         })
     };
     let is_listed = |name: &&str| !is_host_path(name) && context.sees_object(&state, ObjectKind::Volume, name);
@@ -315,7 +315,7 @@ pub async fn inspect(context: &Context, name: String) -> Result<VolumeDetail, Fa
         moving: moving(&state, &name).0,
         failed_move: moving(&state, &name).1,
         backup: state.volumes.get(&name).and_then(last_backup),
-        standby: super::standby::view(&state, &standby::status(&state, context.store.time()), &name),
+        standby: super::standby::Standbys::new(&state, context.store.time()).view(&state, &name),
         name,
     })
 }

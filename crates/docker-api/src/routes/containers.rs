@@ -61,7 +61,7 @@ impl Daemon {
         let declared = image.and_then(|image| image.volumes.clone()).unwrap_or_default();
         let image = ImageDefaults { volumes: declared, ..ImageDefaults::default() };
         let with_path = |volume: ContainerVolume| {
-            let path = self.engine.volumes().data(&volume.name).ok()?;
+            let path = self.engine.volumes().mountpoint(&volume.name).ok()?;
             Some((volume.name, path.display().to_string()))
         };
         volumes_of(&container.id, &container.config, &image).into_iter().filter_map(with_path).collect()

@@ -147,7 +147,7 @@ pub async fn disk(State(daemon): State<Daemon>, parameters: Parameters) -> Resul
         let volume_users = daemon.engine.volume_users();
         let mut volume_rows = Vec::new();
         for volume in daemon.engine.volumes().list() {
-            let path = daemon.engine.volumes().data(&volume.name)?;
+            let path = daemon.engine.volumes().mountpoint(&volume.name)?;
             let size = daemon.engine.volumes().size_bytes(&volume.name).map_or(-1, signed);
             let mut row = serde_json::to_value(encode::volume(&volume, path.display().to_string())).unwrap_or_default();
             row["UsageData"] = json!({"Size": size, "RefCount": volume_users.get(&volume.name).map_or(0, Vec::len)});

@@ -18,7 +18,7 @@ use crate::error::ApiError;
 use crate::version::ApiVersion;
 
 fn document(daemon: &Daemon, volume: &stack_engine::volume::Volume) -> Result<Volume, ApiError> {
-    let path = daemon.engine.volumes().data(&volume.name)?;
+    let path = daemon.engine.volumes().mountpoint(&volume.name)?;
     Ok(encode::volume(volume, path.display().to_string()))
 }
 

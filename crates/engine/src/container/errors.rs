@@ -217,7 +217,13 @@ impl StartError {
             | Self::Variable { .. }
             | Self::Device { .. }
             | Self::Cdi { .. } => false,
-            Self::Volume { source, .. } => matches!(source, VolumeError::Disk { .. } | VolumeError::Busy { .. }),
+            Self::Volume { source, .. } => matches!(
+                source,
+                VolumeError::Disk { .. }
+                    | VolumeError::Busy { .. }
+                    | VolumeError::NoLease { .. }
+                    | VolumeError::NotMounted { .. }
+            ),
             Self::Filter { source, .. } => matches!(source, FilterError::Keep { .. }),
             Self::Cgroup { source, .. } => !source.is_refused_value(),
             Self::AppArmor { source, .. } => {

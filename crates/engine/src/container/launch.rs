@@ -100,6 +100,8 @@ pub(crate) struct Launched {
     /// Nanoseconds since the Unix epoch.
     pub started_at: u64,
     pub child: Child,
+    /// Its shim has a deadline.
+    pub is_leased: bool,
 }
 
 impl Launcher {
@@ -233,14 +235,33 @@ impl Launcher {
         crash_point!("start.network_files");
         // Connect clients before the program produces any output.
         waiting.connect(run.clone()).await;
+        let is_leased = self.give_lease(record, &mut conversation).await?;
         match conversation.ask(&Request::Start).await.map_err(failed("query its shim"))? {
             Some(Response::State(State::Running { pid, started_at })) => {
                 crash_point!("start.running");
                 phases.done("program");
-                Ok(Launched { pid, started_at, child })
+                Ok(Launched { pid, started_at, child, is_leased })
             }
             other => Err(self.shim_rejected(record, other.as_ref())),
         }
+    }
+
+    /// The names of a container's volumes, or none if no volume of this host has a lease.
+    pub fn leasable_volumes(&self, record: &Record) -> Vec<String> {
+        let volumes = self.volumes.has_leases().then(|| super::volumes(&record.id, &record.config, &record.image));
+        volumes.into_iter().flatten().map(|volume| volume.name).collect()
+    }
+
+    /// The program never runs without the deadline, even if this daemon stops right after the start.
+    async fn give_lease(&self, record: &Record, shim: &mut Shim) -> Result<bool, StartError> {
+        let (id, names) = (&record.id, self.leasable_volumes(record));
+        let Some(until) = self.volumes.lease_of(&names) else { return Ok(false) };
+        let usable = names.iter().try_for_each(|name| self.volumes.check_usable(name));
+        usable.map_err(|source| StartError::Volume { id: id.clone(), source })?;
+        // Without a freezer, no lease is ever confirmed.
+        let Some(freezer) = cgroup::describe_freezer(&record.cgroups) else { return Ok(false) };
+        let given = shim.ask(&Request::SetLease { freezer, until: until.or(Some(0)) }).await;
+        given.map(|_| true).map_err(|source| StartError::Shim { id: id.clone(), what: "give it its lease", source })
     }
 
     /// Converts a shim's response, or its exit, to an error.

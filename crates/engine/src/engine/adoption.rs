@@ -12,6 +12,7 @@ use stack_shim::protocol::{Request, Response, State};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::Supervisor;
+use super::fencing::Fence;
 use super::pause::Pause;
 use super::{RemoveOptions, Slot, now, report};
 use crate::cgroup;
@@ -155,10 +156,17 @@ impl Supervisor<'_> {
         for (record, shim, pid, started_at) in live {
             let state = ContainerState::Running { pid, started_at: started_at / 1_000_000 };
             tracing::info!(container = %record.id, pid, "adopted");
+            let mut fence = self.engine.find_fence(&record).await;
+            if fence != Fence::None && self.engine.inner.launcher.reader_pause_file(&record.id).exists() {
+                // Only its shim may thaw it.
+                self.engine.volume_data().remove_pause_marker(&record.id);
+                fence = Fence::Closed;
+            }
             self.complete_change(&record).await;
-            let pause = cgroup::is_frozen(&record.cgroups).then(|| Pause::by(0));
+            let pause = (fence != Fence::Closed && cgroup::is_frozen(&record.cgroups)).then(|| Pause::by(0));
             let slot = Arc::new(Slot::new(record, state));
             slot.data.lock().pause = pause;
+            slot.data.lock().fence = fence;
             let id = slot.record().id.clone();
             self.engine.inner.containers.lock().insert(id.clone(), slot.record().name(), Arc::clone(&slot));
             self.engine.log_forwarding().start(&slot);

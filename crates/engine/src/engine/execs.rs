@@ -67,11 +67,12 @@ impl ExecSlot {
 
 impl Execs<'_> {
     /// Rejects commands in a container that a user has paused, since they would freeze and block the caller. A pause
-    /// for a backup or a standby copy is temporary, so this function waits for it to end.
+    /// for a backup, a standby copy or a lease is temporary, so this function waits for it to end.
     pub(super) async fn check_awake(self, slot: &super::Slot) -> Result<(), ExecError> {
         let (id, deadline) = (slot.record().id.clone(), Instant::now() + HOLD_TIMEOUT);
         loop {
-            let readers = slot.data.lock().pause.as_ref().map(|pause| pause.readers);
+            let is_fenced = slot.data.lock().fence == super::fencing::Fence::Closed;
+            let readers = slot.data.lock().pause.as_ref().map(|pause| pause.readers).or(is_fenced.then_some(1));
             match readers {
                 None => return Ok(()),
                 Some(1..) if Instant::now() <= deadline => tokio::time::sleep(HOLD_POLL_INTERVAL).await,

@@ -5,6 +5,7 @@ use std::io;
 use stack_faults::crash_point;
 use tokio_util::sync::CancellationToken;
 
+use super::fencing::Fence;
 use super::{Engine, Slot};
 use crate::cgroup;
 use crate::container::{ContainerId, ContainerState, EventKind, PauseError};
@@ -37,11 +38,15 @@ impl Slot {
         }
     }
 
-    /// Writes to the freezer, and waits for the kernel.
-    pub(super) async fn set_frozen(&self, frozen: bool) -> Result<(), PauseError> {
+    fn note_pause(&self) {
         if let Some(prober) = &self.data.lock().prober {
             prober.note_pause();
         }
+    }
+
+    /// Writes to the freezer, and waits for the kernel.
+    pub(super) async fn set_frozen(&self, frozen: bool) -> Result<(), PauseError> {
+        self.note_pause();
         let record = self.record();
         let id = record.id.clone();
         let outcome = stack_spawn::spawn_blocking(move || cgroup::freeze(&record.cgroups, frozen)).await;
@@ -85,7 +90,13 @@ impl Engine {
         let id = slot.record().id.clone();
         let ended = slot.data.lock().pause.as_ref().map(|pause| pause.ended.clone());
         ended.ok_or_else(|| PauseError::NotPaused { id: id.clone() })?.cancel();
-        let thawed = slot.set_frozen(false).await;
+        let thawed = if slot.data.lock().fence == Fence::None {
+            slot.set_frozen(false).await
+        } else {
+            slot.note_pause();
+            self.thaw_leased(slot).await;
+            Ok(())
+        };
         // What stays frozen is left to `docker unpause`.
         slot.data.lock().pause = thawed.is_err().then(|| Pause::by(0));
         thawed?;
@@ -100,7 +111,15 @@ impl Engine {
             return;
         }
         let record = slot.record();
-        match cgroup::freeze(&record.cgroups, false) {
+        let thawed = match &mut slot.data.lock().fence {
+            Fence::None => None,
+            // The next renewal thaws it.
+            fence @ (Fence::Leased | Fence::Closed) => {
+                *fence = Fence::Closed;
+                Some(Ok(()))
+            }
+        };
+        match thawed.unwrap_or_else(|| cgroup::freeze(&record.cgroups, false)) {
             Ok(()) => {
                 self.volume_data().remove_pause_marker(&record.id);
                 self.emitter().emit(&record.id, EventKind::Unpaused);

@@ -66,6 +66,9 @@ impl Engine {
                 if signal == libc::SIGKILL {
                     // Frozen processes cannot exit.
                     self.thaw(slot);
+                    if slot.data.lock().fence != super::fencing::Fence::None {
+                        cgroup::kill_all(&slot.record().cgroups);
+                    }
                 }
                 Ok(())
             }

@@ -95,6 +95,7 @@ impl Supervisor<'_> {
             let mut data = slot.data.lock();
             data.prober = None;
             data.pause = None;
+            data.fence = super::fencing::Fence::None;
         }
         crash_point!("end.noticed");
         // Do this before the exit is visible, so that a polling client does not mistake it for the final exit.

@@ -115,13 +115,17 @@ impl PausedVolumes {
 }
 
 impl VolumeData<'_> {
+    /// The names of a container's volumes.
+    #[must_use]
+    pub fn volumes_of(self, id: &ContainerId) -> Vec<String> {
+        let record = self.engine.slot(id).map(|slot| slot.record());
+        record.iter().flat_map(|record| volumes(id, &record.config, &record.image)).map(|volume| volume.name).collect()
+    }
+
     /// The running or starting containers that use a volume.
-    fn running_with(self, name: &str) -> Vec<ContainerId> {
+    pub(super) fn running_with(self, name: &str) -> Vec<ContainerId> {
         let runs = |state: &ContainerState| matches!(state, ContainerState::Starting | ContainerState::Running { .. });
-        let has_it = |id: &ContainerId| {
-            let record = self.engine.slot(id).map(|slot| slot.record());
-            record.is_some_and(|record| volumes(id, &record.config, &record.image).iter().any(|own| own.name == name))
-        };
+        let has_it = |id: &ContainerId| self.volumes_of(id).iter().any(|own| own == name);
         let all = self.engine.list().into_iter().filter(|container| runs(&container.state));
         all.map(|container| container.id).filter(has_it).collect()
     }

@@ -228,7 +228,7 @@ impl Volumes {
         Ok(StagedData { directory, describes_root, source_id })
     }
 
-    fn rename_durably(&self, from: &Path, to: &Path, flags: RenameFlags) -> io::Result<()> {
+    pub(super) fn rename_durably(&self, from: &Path, to: &Path, flags: RenameFlags) -> io::Result<()> {
         crash_point!("transfer.noted");
         renameat2(AT_FDCWD, from, AT_FDCWD, to, flags)?;
         File::open(&self.root)?.sync_all()?;
@@ -248,10 +248,7 @@ impl Volumes {
         id: Option<String>,
         generation: u64,
     ) -> Result<(), VolumeDataError> {
-        super::check_name(name)?;
-        let volume = Volume::new(name, labels);
-        let created_at = UNIX_EPOCH + Duration::from_millis(volume.created_at);
-        let adopt = || {
+        let check = || -> io::Result<()> {
             // The data came from another host, and a symlink here would let a container escape the volume.
             if ![directory, &directory.join("_data")]
                 .iter()
@@ -259,9 +256,29 @@ impl Volumes {
             {
                 return Err(io::ErrorKind::NotADirectory.into());
             }
-            if directory.join(SHIPPED).symlink_metadata().is_ok_and(|found| !found.is_file()) {
+            if directory.join(SHIPPED).symlink_metadata().is_ok_and(|found| !found.is_file())
+                || stack_mirror::Image::find(directory).is_some()
+            {
                 return Err(io::ErrorKind::InvalidData.into());
             }
+            Ok(())
+        };
+        check().map_err(|source| VolumeDataError::Disk { action: "adopt the data", name: name.to_owned(), source })?;
+        self.take_directory(name, directory, labels, id, generation)
+    }
+
+    pub(super) fn take_directory(
+        &self,
+        name: &str,
+        directory: &Path,
+        labels: &BTreeMap<String, String>,
+        id: Option<String>,
+        generation: u64,
+    ) -> Result<(), VolumeDataError> {
+        super::check_name(name)?;
+        let volume = Volume::new(name, labels);
+        let created_at = UNIX_EPOCH + Duration::from_millis(volume.created_at);
+        let adopt = || {
             if self.root.join(name).exists() && self.root.join(name).join("_data").symlink_metadata().is_err() {
                 remove_tree(&self.root.join(name))?;
             }
@@ -278,7 +295,10 @@ impl Volumes {
     /// Renames a volume to `NAME.superseded-TIME`.
     pub(crate) fn set_aside(&self, name: &str) -> Result<(), VolumeDataError> {
         let aside = format!("{name:.170}.superseded-{}", Volume::new(name, &BTreeMap::new()).created_at);
-        self.rename_durably(&self.root.join(name), &self.root.join(&aside), RenameFlags::RENAME_NOREPLACE)
+        self.detach(name)
+            .and_then(|_lock| {
+                self.rename_durably(&self.root.join(name), &self.root.join(&aside), RenameFlags::RENAME_NOREPLACE)
+            })
             .map_err(|source| VolumeDataError::Disk { action: "move the data aside", name: name.to_owned(), source })?;
         tracing::warn!(volume = name, aside, "a volume was superseded; its data was moved aside");
         self.emit(name, VolumeEvent::Removed);
@@ -310,7 +330,7 @@ impl Volumes {
         if is_single_file(&old) && !is_single_file(&new.join("_data")) {
             return Err(VolumeDataError::NoSingleFile { name: name.to_owned() });
         }
-        let has_files = fs::read_dir(&old).map_err(failed)?.next().is_some();
+        let has_files = self.check_mounted(name).is_err() || fs::read_dir(&old).map_err(failed)?.next().is_some();
         if origin != Origin::Move && has_files && !is_single_file(&old) && is_single_file(&new.join("_data")) {
             return Err(VolumeDataError::NoDirectory { name: name.to_owned() });
         }
@@ -330,6 +350,7 @@ impl Volumes {
                 let aside = self.root.join(kept);
                 fs::rename(std::mem::replace(&mut new, aside.clone()), aside)?;
             }
+            let _lock = self.detach(name)?;
             self.rename_durably(&new, &directory, RenameFlags::RENAME_EXCHANGE)?;
             let temporary = arrival.directory.keep();
             if kept.is_some() { Ok(()) } else { remove_tree(&temporary) }

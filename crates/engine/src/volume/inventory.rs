@@ -104,10 +104,11 @@ impl Volumes {
         self.update(name, |volume| (volume.owner, volume.attachment) = (None, Some(attachment)))
     }
 
-    /// Whether a volume on this host's disk has no files. One that cannot be read counts as having some.
+    /// Whether a volume on this host's disk has no files. One that cannot be read counts as having some, as does an image, whose read may wait.
     #[must_use]
     pub fn is_empty(&self, volume: &Volume) -> bool {
         volume.options.is_empty()
+            && self.image(&volume.name).is_none()
             && fs::read_dir(self.root.join(&volume.name).join("_data"))
                 .is_ok_and(|mut entries| entries.next().is_none())
     }

@@ -14,7 +14,9 @@ use serde::{Deserialize, Serialize};
 
 mod claims;
 mod data;
+mod image;
 mod inventory;
+mod leases;
 mod mounted;
 mod options;
 mod reserve;
@@ -28,7 +30,9 @@ pub(crate) use claims::ReadClaim;
 pub use data::Origin;
 pub use data::VolumeDataError;
 pub(crate) use data::{verify, write_archive};
+pub use image::ImageLock;
 use inventory::Tracking;
+pub use leases::Deadline;
 use mounted::Mounts;
 pub use options::OptionsError;
 use stack_faults::crash_point;
@@ -153,6 +157,10 @@ pub enum VolumeError {
     Kept { name: String },
     #[error("volume `{name}` is being read, restored or moved: try again later")]
     Busy { name: String },
+    #[error("volume `{name}` has no lease: this host reaches neither the leader nor the host of its standby copy")]
+    NoLease { name: String },
+    #[error("the image of volume `{name}` is not mounted yet: `stack volume ls` shows why")]
+    NotMounted { name: String },
     #[error("could not {what} volume `{name}`")]
     Disk {
         /// The failed operation: `make`, `read` or `remove`.
@@ -186,6 +194,7 @@ pub struct Volumes {
     mounts: Arc<Mounts>,
     claims: Arc<Claims>,
     tracking: Arc<Tracking>,
+    leases: Arc<leases::Leases>,
     emitter: EventEmitter,
 }
 
@@ -229,6 +238,7 @@ impl Volumes {
             mounts: Arc::default(),
             claims: Arc::default(),
             tracking: Arc::default(),
+            leases: Arc::new(leases::Leases::open(root)),
             emitter: EventEmitter::default(),
         })
     }
@@ -280,7 +290,7 @@ impl Volumes {
         let data = directory.join("_data");
         let make = || -> io::Result<bool> {
             let record = directory.join(RECORD);
-            if record.exists() && data.is_dir() {
+            if record.exists() && (self.image(name).is_some() || data.is_dir()) {
                 return Ok(false);
             }
             let volume =
@@ -343,6 +353,7 @@ impl Volumes {
     /// Mounts a volume's backing storage, if it has any, for a starting container.
     pub fn mount(&self, name: &str, container: &str) -> Result<(), VolumeError> {
         let volume = self.inspect(name)?;
+        self.check_mounted(name)?;
         let source =
             options::parse(&volume.options).map_err(|source| VolumeError::Options { name: name.to_owned(), source })?;
         let Some(source) = source else { return Ok(()) };
@@ -390,8 +401,9 @@ impl Volumes {
     /// Called when a container that uses the volume starts.
     ///
     /// # Errors
-    /// Fails if its data is being replaced or moved.
+    /// Fails if its data is being replaced or moved, or it is not [usable](Self::check_usable).
     pub fn begin_use(&self, name: &str) -> Result<(), VolumeError> {
+        self.check_usable(name)?;
         if !self.claims.start(name) {
             return Err(VolumeError::Busy { name: name.to_owned() });
         }
@@ -454,7 +466,7 @@ impl Volumes {
         let read = || -> io::Result<Volume> {
             let volume: Volume = serde_json::from_slice(&fs::read(&record)?).map_err(damaged)?;
             // A record without its data does not count as a volume. Other storage is not checked, because it may hang.
-            if volume.options.is_empty() {
+            if volume.options.is_empty() && self.image(name).is_none() {
                 fs::metadata(self.root.join(name).join("_data"))?;
             }
             Ok(volume)
@@ -468,6 +480,11 @@ impl Volumes {
 
     /// A volume's data directory.
     pub fn data(&self, name: &str) -> Result<PathBuf, VolumeError> {
+        self.mountpoint(name).and_then(|path| self.check_mounted(name).map(|()| path))
+    }
+
+    /// The same for listings, also while its image is not mounted.
+    pub fn mountpoint(&self, name: &str) -> Result<PathBuf, VolumeError> {
         self.inspect(name).map(|_| self.root.join(name).join("_data"))
     }
 
@@ -519,11 +536,9 @@ impl Volumes {
             return Err(VolumeError::InUse { name: name.to_owned(), containers: users });
         }
         // Unmount first, so that the backing storage's files are not deleted.
-        mounted::unmount(&self.root.join(name).join("_data")).map_err(|source| VolumeError::Disk {
-            what: "unmount",
-            name: name.to_owned(),
-            source,
-        })?;
+        let unmounted =
+            self.detach(name).and_then(|lock| mounted::unmount(&self.root.join(name).join("_data")).map(|()| lock));
+        let _lock = unmounted.map_err(|source| VolumeError::Disk { what: "unmount", name: name.to_owned(), source })?;
         crash_point!("volume.unmounted");
         let failed = |source: io::Error| match source.kind() {
             io::ErrorKind::NotFound => VolumeError::Missing { name: name.to_owned() },

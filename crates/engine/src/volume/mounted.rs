@@ -74,7 +74,7 @@ impl Mounts {
         for point in mounted.iter().rev().filter(|point| point.starts_with(root)) {
             let volume =
                 point.strip_prefix(root).ok().and_then(|rest| rest.iter().next()).and_then(|name| name.to_str());
-            if volume.is_some_and(|volume| users.contains_key(volume)) {
+            if volume.is_some_and(|volume| users.contains_key(volume)) || stack_mirror::Image::is_mount_point(point) {
                 continue;
             }
             if let Err(error) = unmount(point) {

@@ -20,7 +20,8 @@ pub fn bytes_below_until(directory: &Path, until: Instant) -> io::Result<Option<
 }
 
 fn count(directory: &Path, until: Option<Instant>) -> io::Result<Option<u64>> {
-    let device = fs::symlink_metadata(directory)?.dev();
+    // The data directory of a synchronous volume is a symlink into its image.
+    let device = fs::metadata(directory)?.dev();
     let mut seen = HashSet::new();
     let mut folders = vec![directory.to_owned()];
     let mut total = 0_u64;

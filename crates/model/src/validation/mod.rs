@@ -331,6 +331,23 @@ impl Validator<'_> {
             self.check("x-stack-standby.every", standby.every, checked);
             let checked = require(standby.max_pause.0 > 0, OUT_OF_RANGE, "`max_pause` must be at least 1ms");
             self.check("x-stack-standby.max_pause", standby.max_pause, checked);
+            if let Some(max_loss) = standby.max_loss {
+                let is_valid = max_loss.0 >= standby.every.0.saturating_add(crate::failover::FAILOVER_TIME.0);
+                let checked = require(is_valid, OUT_OF_RANGE, "`max_loss` must exceed `every` by at least 10s");
+                self.check("x-stack-standby.max_loss", max_loss, checked);
+            }
+            if standby.auto_failover {
+                let is_valid = standby.max_loss.is_some() || standby.sync_size.is_some();
+                let checked = require(is_valid, "would never promote a copy", "add `max_loss`, or `mode: sync`");
+                self.check("x-stack-standby.failover", "auto", checked);
+            }
+            if let Some(size) = standby.sync_size {
+                let is_valid = (crate::failover::MIN_IMAGE_BYTES..=crate::failover::MAX_IMAGE_BYTES).contains(&size);
+                self.check("x-stack-standby.size", size, require(is_valid, OUT_OF_RANGE, "use 128M to 15T"));
+                let is_own = volume.driver_options.is_empty() && !volume.start_empty && !volume.external;
+                let remedy = "a synchronous volume is not external, and has no `driver_opts` or `x-stack-when-lost`";
+                self.check("x-stack-standby.mode", "sync", require(is_own, "is not possible for this volume", remedy));
+            }
         }
     }
 }

@@ -12,7 +12,7 @@ use stack_model::{DesiredState, Node, NodeId, Readiness, RequestId, Task, TaskSp
 
 use crate::networks::{Network, networks_of};
 use crate::state::{Service, State};
-use crate::volumes::inventory;
+use crate::volumes::{inventory, pairing};
 
 #[derive(Default)]
 struct Changed {
@@ -30,6 +30,7 @@ pub(super) fn announce(before: &State, state: &mut State) {
     changed.by_services(before, state);
     changed.by_nodes(before, state);
     changed.by_volumes(before, state);
+    changed.by_pairings(before, state);
     if before.registry_credentials != state.registry_credentials {
         changed.nodes.extend(state.nodes.keys());
     }
@@ -77,6 +78,11 @@ fn neighbour(node: &Node) -> impl PartialEq {
     let status = [node.readiness == Readiness::Ready, description.shutting_down, description.behind_nat];
     let (keys, private) = (description.encryption.as_ref(), &description.private_addresses);
     (node.address.ip(), description.mtu, description.protocol, keys, status, private)
+}
+
+const fn changed_key<Value>(difference: DiffItem<'_, '_, NodeId, Value>) -> NodeId {
+    let (DiffItem::Add(node, _) | DiffItem::Remove(node, _) | DiffItem::Update { new: (node, _), .. }) = difference;
+    *node
 }
 
 impl Changed {
@@ -134,9 +140,7 @@ impl Changed {
             return;
         }
         for difference in old.hosts.diff(&new.hosts) {
-            let (DiffItem::Add(node, _) | DiffItem::Remove(node, _) | DiffItem::Update { new: (node, _), .. }) =
-                difference;
-            self.nodes.insert(*node);
+            self.nodes.insert(changed_key(difference));
         }
     }
 
@@ -192,9 +196,7 @@ impl Changed {
             }
         }
         for difference in before.inventories.diff(&state.inventories) {
-            let (DiffItem::Add(node, _) | DiffItem::Remove(node, _) | DiffItem::Update { new: (node, _), .. }) =
-                difference;
-            concerned.insert(*node);
+            concerned.insert(changed_key(difference));
         }
         for difference in before.services.diff(&state.services) {
             let (key, services) = match difference {
@@ -234,6 +236,29 @@ impl Changed {
         };
         concerned.retain(|node| !self.nodes.contains(node) && of(before, *node) != of(state, *node));
         self.nodes.extend(concerned);
+    }
+
+    fn by_pairings(&mut self, before: &State, state: &State) {
+        let mut concerned = BTreeSet::new();
+        for difference in before.volumes.diff(&state.volumes) {
+            let (name, versions) = match difference {
+                DiffItem::Add(name, volume) | DiffItem::Remove(name, volume) => (name, [volume, volume]),
+                DiffItem::Update { old: (_, old), new: (name, new) } => (name, [old, new]),
+            };
+            for replication in versions.iter().filter_map(|volume| volume.replication.as_ref()) {
+                concerned.extend(replication.pairing.iter().flat_map(|one| [one.terms.holder, one.terms.standby]));
+                concerned.extend(inventory::copies(state, name).map(|(node, _)| node));
+            }
+        }
+        concerned.extend(before.inventories.diff(&state.inventories).map(changed_key));
+        let protocol = |state: &State, node: &NodeId| state.nodes.get(node).map(|node| node.description.protocol);
+        let nodes = before.nodes.diff(&state.nodes).map(changed_key);
+        concerned.extend(nodes.filter(|node| protocol(before, node) != protocol(state, node)));
+        if before.reconciliation.is_some() {
+            concerned.extend(state.nodes.keys());
+        }
+        let differs = |node: &NodeId| pairing::assigned(before, *node) != pairing::assigned(state, *node);
+        self.nodes.extend(concerned.into_iter().filter(differs));
     }
 
     fn by_nodes(&mut self, before: &State, state: &State) {

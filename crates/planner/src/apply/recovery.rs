@@ -92,13 +92,15 @@ pub fn recover_without_controllers(state: &mut State, now: Timestamp, survivor: 
     }
 }
 
-/// Cancels moves and promotions, because only the disks show whether and how they finished.
+/// Cancels moves, promotions and pairings, because only the disks show whether and how they finished.
 fn cancel_moves(state: &mut State) {
     let moving = state.volumes.iter().filter(|(_, home)| home.moving().is_some() || home.promotion().is_some());
-    for name in moving.map(|(name, _)| name.clone()).collect::<Vec<_>>() {
+    let paired = state.volumes.iter().filter(|(_, home)| home.replication.is_some());
+    for name in moving.chain(paired).map(|(name, _)| name.clone()).collect::<Vec<_>>() {
         if let Some(home) = state.volumes.get_mut(&name) {
             home.set_moving(None);
             home.set_promotion(None);
+            home.end_pairing();
         }
     }
 }

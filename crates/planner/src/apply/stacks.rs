@@ -372,7 +372,8 @@ fn task_spec(stack: &StackSpec, key: &ServiceKey, service: &ServiceSpec) -> Resu
                 return Err(Rejected::UnknownVolume { service: key.clone(), volume: name.clone() });
             };
             let full = volume.name_in_tasks(full_name(volume.name.as_ref(), name));
-            let named = VolumeSpec { name: Some(full), backup: None, standby: None, ..volume.clone() };
+            let standby = volume.standby.and_then(stack_model::spec::StandbySpec::in_tasks);
+            let named = VolumeSpec { name: Some(full), backup: None, standby, ..volume.clone() };
             volumes.insert(name.clone(), named);
         }
     }

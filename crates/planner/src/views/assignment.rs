@@ -61,5 +61,16 @@ pub fn assignment(state: &State, node: NodeId) -> Assignment {
     let generation = state.generations.get(&node).copied().unwrap_or(0);
     let (networks, kept_volumes) = (networks::assigned(state, node), inventory::kept(state, node));
     let unattached_volumes = crate::volumes::anonymous::unattached(state, node);
-    Assignment { node, generation, tasks, registry_credentials, networks, contents, kept_volumes, unattached_volumes }
+    let pairings = crate::volumes::pairing::assigned(state, node);
+    Assignment {
+        node,
+        generation,
+        tasks,
+        registry_credentials,
+        networks,
+        contents,
+        kept_volumes,
+        unattached_volumes,
+        pairings,
+    }
 }

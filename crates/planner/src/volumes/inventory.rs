@@ -31,6 +31,9 @@ pub struct ReportedCopy {
     pub empty: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mounts: Option<MountCount>,
+    /// See [`Inventory::images`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_image: bool,
 }
 
 impl ReportedCopy {
@@ -42,8 +45,8 @@ impl ReportedCopy {
         {
             *former = node;
         }
-        let mounts = inventory.mounts.get(name).copied();
-        Self { identity: normalized(state, identity), outdated: false, anonymous, empty, mounts }
+        let (mounts, is_image) = (inventory.mounts.get(name).copied(), inventory.images.contains(name));
+        Self { identity: normalized(state, identity), outdated: false, anonymous, empty, mounts, is_image }
     }
 }
 

@@ -19,7 +19,7 @@ pub fn is_host_path(name: &str) -> bool {
     name.starts_with('/')
 }
 
-pub(crate) fn is_alone(service: &Service) -> bool {
+pub fn is_alone(service: &Service) -> bool {
     service.spec.mode.slots() == Some(1)
 }
 

@@ -21,7 +21,7 @@ use crate::state::{Service, State};
 use crate::volumes::location::{self, Anchor, Hold};
 use crate::volumes::standby::{self};
 use crate::volumes::{
-    self, CopyState, SUPERSEDED, Volume, anonymous, apart, carrying, groups, inventory, losses, tracking,
+    self, CopyState, SUPERSEDED, Volume, anonymous, apart, carrying, groups, inventory, losses, pairing, tracking,
 };
 
 /// A move in progress.
@@ -136,6 +136,10 @@ pub enum VolumeChange {
     },
     /// Promotes a node's standby copy to replace lost data.
     Promote { node: NodeId },
+    /// The same, by the leader. `epochs` are those of the expired leases, by volume.
+    FailOver { node: NodeId, epochs: std::collections::BTreeMap<String, u64> },
+    /// Changes the pairing of this epoch.
+    Pair { epoch: Option<u64>, change: pairing::PairingChange },
     /// The node has converted its standby copy into regular volumes.
     Promoted {
         /// Identifies the promotion.
@@ -268,6 +272,8 @@ pub(crate) fn change(state: &mut State, name: &str, change: VolumeChange) -> Res
             Ok(is_changed)
         }
         VolumeChange::Promote { node } => standby::promote(state, name, node).map(|()| true),
+        VolumeChange::FailOver { node, epochs } => pairing::fail_over(state, name, node, &epochs),
+        VolumeChange::Pair { epoch, change } => Ok(pairing::change(state, name, epoch, change)),
         VolumeChange::Promoted { generation } => {
             let promoted = standby::of_promotion(state, generation);
             for name in &promoted {
@@ -339,6 +345,7 @@ fn attach(state: &mut State, name: &str, node: NodeId, services: &BTreeSet<Servi
     let home = state.volumes.get_mut(name).ok_or_else(unknown)?;
     services.iter().for_each(|key| home.mount(node, key, 1));
     home.unmark(node, &SUPERSEDED);
+    home.end_pairing();
     // The restore has replaced any copy that the node had.
     home.identify(node, Default::default());
     for former in &replaced {

@@ -112,6 +112,8 @@ pub struct Volume {
     pub backup: Option<LastBackup>,
     /// A human-readable reason why the volume's standby copy is not being updated or promoted.
     pub standby_problem: Option<String>,
+    /// `None` if it has never had a pairing.
+    pub replication: Option<Box<super::pairing::Replication>>,
 }
 
 const STRANDED: CopyState = CopyState::Kept(KeptReason::Stranded);
@@ -160,7 +162,15 @@ impl Volume {
 
     pub(super) fn of_copies(latest: VolumeCopy, mut others: Vec<VolumeCopy>) -> Self {
         others.sort_by_key(VolumeCopy::order);
-        Self { latest, others, kind: VolumeKind::Named, failed: None, backup: None, standby_problem: None }
+        Self {
+            latest,
+            others,
+            kind: VolumeKind::Named,
+            failed: None,
+            backup: None,
+            standby_problem: None,
+            replication: None,
+        }
     }
 
     /// The recorded copies. [`super::copies::of`] adds what hosts report and services use.
@@ -280,6 +290,7 @@ impl Volume {
 
     /// Records that all slots continue with the copy on one node.
     pub(crate) fn settle(&mut self, node: NodeId) {
+        self.end_pairing();
         self.make_latest(node);
         let mut all = Usage::default();
         for usage in self.copies_mut().filter_map(VolumeCopy::usage_mut).map(std::mem::take) {
@@ -293,6 +304,7 @@ impl Volume {
 
     /// Records that the slots of one copy continue with a new one of this generation. The other copies stay current.
     pub(crate) fn relocate(&mut self, from: NodeId, to: NodeId, generation: u64) {
+        self.end_pairing();
         self.make_latest(to);
         self.latest.identity = VolumeIdentity { id: None, generation };
         let left = self.others.extract_if(.., |copy| copy.node == from && copy.is_mountable()).next();
@@ -312,6 +324,13 @@ impl Volume {
     pub(crate) fn expect(&mut self, identity: VolumeIdentity) {
         self.others.retain(|copy| copy.state != STRANDED);
         self.latest.identity = identity;
+    }
+
+    /// The standby copy no longer stands for the current one.
+    pub(crate) fn end_pairing(&mut self) {
+        if let Some(replication) = &mut self.replication {
+            (replication.pairing, replication.mirrored_until) = (None, None);
+        }
     }
 
     fn make_latest(&mut self, node: NodeId) {

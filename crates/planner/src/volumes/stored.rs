@@ -38,6 +38,8 @@ pub(super) struct StoredVolume {
     standby_problem: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     kind: Option<VolumeKind>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    replication: Option<Box<super::pairing::Replication>>,
 }
 
 impl From<StoredVolume> for Volume {
@@ -70,6 +72,7 @@ impl From<StoredVolume> for Volume {
             marked.into_iter().for_each(|(node, generation)| volume.mark(node, generation, state.clone()));
         }
         (volume.failed, volume.backup, volume.standby_problem) = (stored.failed, stored.backup, stored.standby_problem);
+        volume.replication = stored.replication;
         volume
     }
 }
@@ -105,6 +108,7 @@ impl From<Volume> for StoredVolume {
             failed: volume.failed,
             backup: volume.backup,
             standby_problem: volume.standby_problem,
+            replication: volume.replication,
             kind: Some(volume.kind).filter(|kind| *kind != VolumeKind::Named),
         }
     }

@@ -757,7 +757,11 @@ fn after_a_restore_a_copy_that_was_replaced_waits_or_is_reported() {
         cluster.deploy(shop([("db", mounting("db:2", &["x"]))]));
         cluster.settle_over_time();
         stack_planner::apply::recovery::recover_without_controllers(&mut cluster.state, now, None);
-        let copy = stack_model::inventory::StandbyCopy { volumes: promoted.volumes.clone(), taken_at: Some(now) };
+        let copy = stack_model::inventory::StandbyCopy {
+            volumes: promoted.volumes.clone(),
+            taken_at: Some(now),
+            replicas: Default::default(),
+        };
         let standbys = has_standby.then(|| ("shop_x".to_owned(), copy)).into_iter().collect();
         reconcile(&mut cluster, third, Inventory { standbys, ..Inventory::default() });
         reconcile(&mut cluster, old, replaced);

@@ -18,6 +18,7 @@ mod earlier_routes;
 mod edits;
 mod encryption;
 mod events;
+mod failover;
 mod file_updates;
 mod files;
 mod first_writes;

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use stack_impact::removal::loss;
+use stack_impact::standby::status;
 use stack_leader::standby::{FullDisks, StandbyStep, steps};
 use stack_model::inventory::{Inventory, StandbyCopy, VolumeIdentity};
 use stack_model::spec::{StandbySpec, VolumeSpec};
@@ -10,7 +11,7 @@ use stack_model::{Availability, Milliseconds, NodeId, Readiness, Report};
 use stack_planner::Command;
 use stack_planner::plan::volume_steps::{self, VolumeStep};
 use stack_planner::volumes::moves::VolumeChange;
-use stack_planner::volumes::standby::{of_promotion, status};
+use stack_planner::volumes::standby::of_promotion;
 use stack_testkit::cluster::{Cluster, node};
 use stack_testkit::specs::service;
 
@@ -30,13 +31,17 @@ fn report(cluster: &mut Cluster, node: NodeId, inventory: Inventory) {
 }
 
 fn report_copy(cluster: &mut Cluster, node: NodeId) {
-    let copy = StandbyCopy { volumes: identities("first", 1), taken_at: Some(cluster.state.time) };
+    let copy = StandbyCopy {
+        volumes: identities("first", 1),
+        taken_at: Some(cluster.state.time),
+        replicas: Default::default(),
+    };
     report(cluster, node, Inventory { standbys: [(VOLUMES[0].to_owned(), copy)].into(), ..Inventory::default() });
 }
 
 fn deploy(cluster: &mut Cluster, has_standby: bool) {
     let mut spec = with_volumes(service("db"), &["log", "rows"], &VolumeSpec::default());
-    let standby = StandbySpec { every: Milliseconds::from_seconds(60), max_pause: Milliseconds::from_seconds(10) };
+    let standby = StandbySpec::rounds(Milliseconds::from_seconds(60), Milliseconds::from_seconds(10));
     spec.volumes.get_mut("rows").expect("it").standby = has_standby.then_some(standby);
     cluster.deploy(spec);
     cluster.settle_over_time();
@@ -210,7 +215,11 @@ fn the_empty_copy_of_new_replicas_does_not_replace_the_standby_copy_of_a_lost_ho
     cluster.settle_over_time();
     let last = cluster.state.volumes[VOLUMES[0]].last();
     assert_ne!(last, node(home));
-    let copy = StandbyCopy { volumes: identities("first", 1), taken_at: Some(cluster.state.time) };
+    let copy = StandbyCopy {
+        volumes: identities("first", 1),
+        taken_at: Some(cluster.state.time),
+        replicas: Default::default(),
+    };
     let standbys = [(VOLUMES[0].to_owned(), copy)].into_iter().filter(|_| last == node(standby)).collect();
     let volumes = identities("empty", cluster.state.revision);
     report(&mut cluster, last, Inventory { volumes, standbys, ..Inventory::default() });

@@ -144,11 +144,35 @@ static VOLUME: Object = Object {
 
 static STANDBY: Object = Object {
     noun: "a standby copy",
-    required: &["every"],
+    required: &[],
     extensions: true,
     fields: &[
-        field("every", Shape::Duration, Applied, "Interval between syncs of the copy; at least 1s"),
-        field("max_pause", Shape::Duration, Applied, "Maximum time that containers are paused for a sync; default 10s"),
+        field(
+            "every",
+            Shape::Duration,
+            Applied,
+            "Interval between rounds; at least 1s; default a quarter of `max_loss`",
+        ),
+        field(
+            "max_pause",
+            Shape::Duration,
+            Applied,
+            "Maximum time that containers are paused for a round; default 10s",
+        ),
+        field(
+            "failover",
+            Shape::Choice(&["manual", "auto"]),
+            Applied,
+            "Who promotes the copy when the volume's host is lost",
+        ),
+        field("max_loss", Shape::Duration, Applied, "Age of the oldest round that `failover: auto` promotes"),
+        field(
+            "mode",
+            Shape::Choice(&["rounds", "sync"]),
+            Applied,
+            "With `sync`, an fsync returns when both hosts have the data",
+        ),
+        field("size", Shape::Size, Applied, "Size of a volume with `mode: sync`; 128M to 15T"),
     ],
 };
 

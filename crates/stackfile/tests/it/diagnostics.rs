@@ -399,6 +399,20 @@ secrets: {s: {external: true}, t: {environment: S}}
         "services: {a: {image: 'a:1', volumes: ['v:/v']}}\nvolumes:\n  v: {x-stack-standby: {every: 500ms, max_pause: 0s}}\n",
     ),
     (
+        "failover_keys_that_lack_another",
+        "services: {a: {image: 'a:1', volumes: ['v:/v', 'w:/w', 'x:/x', 'y:/y', 'z:/z']}}\nvolumes:\n  v: {x-stack-standby: {mode: sync}}\n  \
+         w: {x-stack-standby: {size: 1G}}\n  x: {x-stack-standby: {max_loss: 1m}}\n  y: {x-stack-standby: {failover: auto}}\n  z: {x-stack-standby: {}}\n",
+    ),
+    (
+        "failover_values_out_of_range",
+        "services: {a: {image: 'a:1', volumes: ['v:/v', 'w:/w']}}\nvolumes:\n  v: {x-stack-standby: {mode: sync, size: 1M}}\n  \
+         w: {x-stack-standby: {failover: auto, every: 1m, max_loss: 1m}}\n",
+    ),
+    (
+        "synchronous_volume_beside_a_plain_one",
+        "services: {a: {image: 'a:1', volumes: ['v:/v', 'w:/w']}}\nvolumes:\n  v: {x-stack-standby: {failover: auto, mode: sync, size: 1G}}\n  w:\n",
+    ),
+    (
         "standby_copies_that_cannot_be_made",
         "services: {a: {image: 'a:1', volumes: ['v:/v'], deploy: {replicas: 2}}}\nvolumes:\n  v: {x-stack-standby: &s {every: 1m}}\n  x: {x-stack-standby: *s}\n",
     ),

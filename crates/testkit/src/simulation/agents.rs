@@ -341,6 +341,7 @@ impl World {
                     contents: Default::default(),
                     kept_volumes: None,
                     unattached_volumes: Default::default(),
+                    pairings: Default::default(),
                 },
                 Memory::default(),
             ),

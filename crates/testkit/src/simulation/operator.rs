@@ -85,7 +85,7 @@ impl World {
         }
         for volume in ["rows", "part"] {
             let interval = Milliseconds::from_seconds(1);
-            let standby = self.dice.chance(85).then_some(StandbySpec { every: interval, max_pause: interval });
+            let standby = self.dice.chance(85).then_some(StandbySpec::rounds(interval, interval));
             spec.volumes.entry(volume.to_owned()).or_default().standby = standby;
         }
         spec.volumes.entry("rows".to_owned()).or_default().backup = Some(super::backups::spec());

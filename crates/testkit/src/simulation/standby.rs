@@ -1,11 +1,12 @@
 //! Standby copies. Checks that a promotion loses only the rows that its copy lacks, and that no copy is deleted while
 //! the volume is lost.
 
+use stack_impact::standby::{Group, groups};
 use stack_leader::standby::{FullDisks, StandbyStep, steps};
 use stack_model::NodeId;
 use stack_planner::Command;
 use stack_planner::volumes::moves::VolumeChange;
-use stack_planner::volumes::standby::{self, Found, Group, Promotion};
+use stack_planner::volumes::standby::{self, Found, Promotion};
 
 use super::world::World;
 use crate::fake_host::{FakeStandby, FakeVolume};
@@ -26,7 +27,7 @@ impl World {
     /// The leader executes some pending steps for standby copies.
     pub(super) fn standbys_follow(&mut self) -> Result<(), String> {
         let mut full = FullDisks::default();
-        for group in standby::groups(&self.state) {
+        for group in groups(&self.state) {
             for (node, _) in self.hosts.iter().filter(|(_, host)| host.host.problem.disk_is_full) {
                 full.note_failure(&group.name, *node, self.state.time);
             }

@@ -4,15 +4,14 @@
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 struct Service {
     host: String,
     greeting: String,
     file: PathBuf,
-    visits: AtomicU64,
+    visits: Mutex<u64>,
 }
 
 fn main() -> std::io::Result<()> {
@@ -26,7 +25,7 @@ fn main() -> std::io::Result<()> {
     let host = std::fs::read_to_string("/etc/hostname").map(|name| name.trim().to_owned()).unwrap_or_default();
     let node = std::env::var("NODE").unwrap_or_else(|_| host.clone());
     let greeting = std::env::var("GREETING").unwrap_or_else(|_| "hello".to_owned());
-    let service = Arc::new(Service { host: node, greeting, file, visits: AtomicU64::new(visits) });
+    let service = Arc::new(Service { host: node, greeting, file, visits: Mutex::new(visits) });
     let listener = TcpListener::bind(("0.0.0.0", 8080))?;
     log(&format!("listening on port 8080, {visits} visits so far"));
     for connection in listener.incoming() {
@@ -43,6 +42,13 @@ fn main() -> std::io::Result<()> {
 
 fn log(line: &str) {
     let _ = writeln!(std::io::stdout(), "{line}");
+}
+
+/// The count only grows, so its digits can be overwritten in place. After the fsync, a synchronous standby copy has them too.
+fn store(path: &Path, visits: u64) -> std::io::Result<()> {
+    let mut file = std::fs::File::options().write(true).create(true).truncate(false).open(path)?;
+    file.write_all(visits.to_string().as_bytes())?;
+    file.sync_all()
 }
 
 fn probe() -> std::io::Result<()> {
@@ -69,9 +75,10 @@ fn respond(service: &Service, mut connection: TcpStream) -> std::io::Result<()> 
     let body = if request.starts_with("GET /healthy ") {
         "healthy\n".to_owned()
     } else {
-        let visits = service.visits.fetch_add(1, Ordering::Relaxed) + 1;
+        let mut visits = service.visits.lock().unwrap_or_else(PoisonError::into_inner);
+        *visits += 1;
         // The response matters more than the count, so a full or missing volume does not fail the visit.
-        let _ = std::fs::write(&service.file, visits.to_string());
+        let _ = store(&service.file, *visits);
         log(&format!("visit {visits} from {}", peer.ip()));
         format!("{} from {}, visit {visits}\n", service.greeting, service.host)
     };

@@ -1,6 +1,8 @@
 //! Incremental block-level volume copies: standby copies, moves, and the local copy from which a backup is written.
 
 pub(crate) mod receiver;
+pub(crate) mod replicas;
+pub(crate) mod reshape;
 pub(crate) mod sender;
 pub(crate) mod staging;
 pub(crate) mod store;
@@ -89,6 +91,11 @@ impl Source<'_> {
         work: impl FnOnce(&Scanner<'_>) -> Result<(), SyncError>,
     ) -> Result<(), CopyError> {
         let root = File::open(self.engine.volumes().root())?;
+        // An image that is not mounted must not look like a volume without data.
+        self.names
+            .iter()
+            .try_for_each(|name| self.engine.volumes().data(name).map(drop))
+            .map_err(VolumeDataError::from)?;
         let includes = |path: &[Vec<u8>]| match path {
             [volume] => self.names.iter().any(|name| name.as_bytes() == volume),
             [_, part] => is_data(part),

@@ -19,10 +19,10 @@ use tokio_util::io::StreamReader;
 use tokio_util::sync::CancellationToken;
 
 use super::store::{StandbyRecord, Stored};
-use super::{CopyError, blocking, check_reserve};
+use super::{CopyError, blocking, check_reserve, replicas};
 use crate::error::Rejection;
 use crate::images::sharing::Sharing;
-use crate::volumes::locks::NamedLocks;
+use crate::volumes::failover::Failover;
 
 /// The read size. Free disk space is checked before each read.
 const READ_BYTES: usize = 1 << 20;
@@ -31,7 +31,7 @@ const READ_BYTES: usize = 1 << 20;
 pub(crate) struct Receiver {
     engine: Engine,
     sharing: Sharing,
-    locks: NamedLocks,
+    failover: Failover,
 }
 
 /// A locked copy. Blocking work holds the lock until it finishes, even if its request is cancelled.
@@ -73,12 +73,16 @@ impl Locked {
 }
 
 impl Receiver {
-    pub(crate) fn new(engine: Engine, sharing: Sharing) -> Self {
-        Self { engine, sharing, locks: NamedLocks::default() }
+    pub(crate) fn new(engine: Engine, sharing: Sharing, failover: Failover) -> Self {
+        Self { engine, sharing, failover }
     }
 
     async fn lock(&self, name: &str) -> Locked {
-        Locked { engine: self.engine.clone(), name: name.to_owned(), _guard: self.locks.lock(name).await.into() }
+        Locked {
+            engine: self.engine.clone(),
+            name: name.to_owned(),
+            _guard: self.failover.copy_locks().lock(name).await.into(),
+        }
     }
 
     /// Whether an earlier attempt has finished the last round of this move.
@@ -194,6 +198,13 @@ pub(crate) async fn receive(
     let copy = receiver.lock(&name).await;
     if !receiver.has_arrived(&request).map_err(CopyError::from)? {
         receiver.update(&copy, &request).await?;
+        let mut copied = request.offer.volumes.clone();
+        let is_mirrored = |name: &String| receiver.failover.pairing(name).is_some_and(|pairing| pairing.terms.mirrored);
+        copied.retain(|name, _| request.taken_at.is_some() && !is_mirrored(name));
+        copy.with(move |_, engine, _| {
+            copied.iter().try_for_each(|(name, one)| replicas::drop_replaced(engine.volumes(), name, one))
+        })
+        .await?;
     }
     if let Some(generation) = request.generation {
         stack_faults::crash_point!("transfer.unpacked");
@@ -208,8 +219,16 @@ pub(crate) async fn promote(
     Path(name): Path<String>,
     Json(HostPromoteRequest { volumes, generation }): Json<HostPromoteRequest>,
 ) -> Result<Json<()>, Rejection> {
+    // A mirror needs no lease for its fence, and a move has stopped its tasks.
+    let is_fenced_by_lease =
+        |name: &&String| receiver.failover.pairing(name).is_none_or(|pairing| !pairing.terms.mirrored);
+    let leased: Vec<&String> = volumes.iter().filter(is_fenced_by_lease).collect();
+    receiver.failover.outlast_grants(leased.into_iter()).await;
     let copy = receiver.lock(&name).await;
-    Ok(Json(copy.with(move |stored, engine, _| stored.promote(engine, &volumes, generation)).await?))
+    let promote = move |stored: &Stored<'_>, engine: &Engine, _| {
+        replicas::promote(engine, &volumes, generation).and_then(|()| stored.promote(engine, &volumes, generation))
+    };
+    Ok(Json(copy.with(promote).await?))
 }
 
 pub(crate) async fn release(
@@ -218,10 +237,13 @@ pub(crate) async fn release(
     Json(ReleaseStandbyRequest { copy, keep_data }): Json<ReleaseStandbyRequest>,
 ) -> Result<Json<()>, Rejection> {
     let locked = receiver.lock(&name).await;
-    let released = locked.with(move |stored, _, _| {
-        if stored.reported()? != copy {
+    let released = locked.with(move |stored, engine, _| {
+        let mut present = [(name.clone(), stored.reported()?)].into();
+        replicas::add_to(engine.volumes(), &mut present);
+        if present.get(&name) != Some(&copy) {
             return Ok(false);
         }
+        replicas::release(engine.volumes(), &name, keep_data || copy.taken_at.is_none())?;
         // If the report has no timestamp, the copy may be left over from an interrupted `set_aside`.
         if keep_data || copy.taken_at.is_none() { stored.set_aside() } else { stored.remove() }.map(|()| true)
     });

@@ -1,7 +1,7 @@
 //! A backup is written from a local copy of its volume, so that containers are paused only for the last changes.
 
 use std::fs::File;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use stack_blocksync::{Applier, Change, Cloned, Index, Sink, SyncError, has_reliable_stamps};
@@ -18,16 +18,22 @@ use crate::error::Rejection;
 const CHANGES_PER_CHECK: u32 = 16;
 
 /// Keeps the copy from filling the disk that the backed-up service uses.
-struct Guarded<'a> {
+pub(super) struct Guarded {
     applier: Applier,
-    directory: &'a Path,
+    directory: PathBuf,
     changes: u32,
 }
 
-impl Sink for Guarded<'_> {
+impl Guarded {
+    pub(super) fn open(directory: &Path) -> Result<Self, SyncError> {
+        Ok(Self { applier: Applier::open(directory, is_kept_in_volume)?, directory: directory.to_owned(), changes: 0 })
+    }
+}
+
+impl Sink for Guarded {
     fn put(&mut self, change: Change) -> Result<(), SyncError> {
         if self.changes.is_multiple_of(CHANGES_PER_CHECK) {
-            check_reserve(self.directory).map_err(SyncError::Stream)?;
+            check_reserve(&self.directory).map_err(SyncError::Stream)?;
         }
         self.changes = self.changes.wrapping_add(1);
         self.applier.put(change)
@@ -67,8 +73,7 @@ fn stage(
         return Ok(None);
     }
     let directory = engine.volumes().scratch_directory().map_err(SyncError::Stream)?;
-    let applier = Applier::open(directory.path(), is_kept_in_volume)?;
-    let (mut sink, mut index) = (Guarded { applier, directory: directory.path(), changes: 0 }, Index::default());
+    let (mut sink, mut index) = (Guarded::open(directory.path())?, Index::default());
     let source = Source { engine, names: std::slice::from_ref(&name), cancelled };
     source.pre_copy(&mut index, &mut sink)?;
     let is_same = || engine.volumes().inspect(&name).is_ok_and(|volume| volume.id() == id);

@@ -38,7 +38,10 @@ pub(super) struct Stored<'a> {
 pub(crate) fn list(volumes: &Volumes) -> BTreeMap<String, StandbyCopy> {
     let entries = std::fs::read_dir(volumes.root().join(DIRECTORY)).into_iter().flatten().flatten();
     let names = entries.filter_map(|entry| entry.file_name().into_string().ok());
-    names.filter_map(|name| Some((name.clone(), Stored::new(volumes, &name).ok()?.reported().ok()?))).collect()
+    let mut copies =
+        names.filter_map(|name| Some((name.clone(), Stored::new(volumes, &name).ok()?.reported().ok()?))).collect();
+    super::replicas::add_to(volumes, &mut copies);
+    copies
 }
 
 impl<'a> Stored<'a> {
@@ -64,7 +67,11 @@ impl<'a> Stored<'a> {
     pub fn reported(&self) -> io::Result<StandbyCopy> {
         let taken_at = self.intact_record()?.and_then(|record| record.taken_at);
         let volumes = self.record()?.into_iter().flat_map(|record| record.volumes);
-        Ok(StandbyCopy { volumes: volumes.map(|(name, volume)| (name, volume.identity)).collect(), taken_at })
+        Ok(StandbyCopy {
+            volumes: volumes.map(|(name, volume)| (name, volume.identity)).collect(),
+            taken_at,
+            replicas: BTreeMap::new(),
+        })
     }
 
     pub fn remove(&self) -> Result<(), CopyError> {

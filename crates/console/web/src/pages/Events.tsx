@@ -2,7 +2,7 @@ import { useEffect, useState } from "preact/hooks";
 import { type Schemas, urlOf } from "../api/client";
 import { useGet } from "../api/live";
 import { follow } from "../api/socket";
-import { counted, moment, taskName, words } from "../format";
+import { counted, failedOver, moment, taskName, words } from "../format";
 import { links, withQuery } from "../router";
 import { Empty, Loading, Search } from "../ui/layout";
 import { Table } from "../ui/Table";
@@ -27,8 +27,11 @@ const because = (text: string, reason?: string | null) => (reason ? `${text}: ${
 
 function describe(event: Event): Omit<Row, "id" | "time"> {
   switch (event.type) {
-    case "stack":
-      return { subject: event.stack, href: links.stack(event.stack), text: `stack ${event.action}` };
+    case "stack": {
+      const { stack, action, failover } = event;
+      const text = failover ? `volume ${failover.volume} ${failedOver(failover)}` : `stack ${action}`;
+      return { subject: stack, href: links.stack(stack), text, severity: failover ? "warning" : undefined };
+    }
     case "service":
       return { subject: event.service, href: links.service(event.service), text: `service ${event.action}` };
     case "update":

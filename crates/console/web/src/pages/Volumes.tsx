@@ -1,5 +1,6 @@
 import type { Schemas } from "../api/client";
 import { useGet } from "../api/live";
+import { failedOver } from "../format";
 import { links } from "../router";
 import { Await, Empty, Page, Search } from "../ui/layout";
 import { Table } from "../ui/Table";
@@ -21,8 +22,14 @@ function Backup({ volume: { backup }, isOverdue }: { volume: Volume; isOverdue: 
 function Standby({ volume: { standby } }: { volume: Volume }) {
   return (
     <>
-      {standby?.problem && <Badge tone="warning">behind</Badge>}{" "}
-      {standby?.taken_at ? (
+      {standby?.in_sync === false ? (
+        <Badge tone="warning">unprotected</Badge>
+      ) : (
+        standby?.problem && <Badge tone="warning">behind</Badge>
+      )}{" "}
+      {standby?.in_sync ? (
+        `in sync on ${standby.node}`
+      ) : standby?.taken_at ? (
         <>
           <When time={standby.taken_at} /> on {standby.node}
         </>
@@ -30,6 +37,9 @@ function Standby({ volume: { standby } }: { volume: Volume }) {
         <span class="note">none</span>
       )}
       <Note>{standby?.problem}</Note>
+      <Note>{standby?.armed && "fails over automatically"}</Note>
+      <Note>{standby?.failover_problem && `no automatic failover: ${standby.failover_problem}`}</Note>
+      <Note>{standby?.last_failover && failedOver(standby.last_failover)}</Note>
     </>
   );
 }

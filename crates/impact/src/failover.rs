@@ -1,0 +1,133 @@
+//! Pure. Whether the leader may promote a standby copy by itself.
+
+use std::collections::BTreeMap;
+
+use stack_model::failover::{MIN_CONTROLLERS, Pairing, PairingStage};
+use stack_model::node::PROTOCOL_0_4;
+use stack_model::{Availability, NodeId, StackSpec, Timestamp};
+use stack_planner::State;
+use stack_planner::names::node_name;
+use stack_planner::volumes::{self, pairing, reconciliation, standby};
+
+use crate::standby::{Group, groups};
+
+const TOO_FEW_CONTROLLERS: &str = "it needs three controllers";
+
+/// Whether the volumes of a group get leases when it has its copy on `standby`.
+#[must_use]
+pub fn wants_lease(state: &State, group: &Group, standby: NodeId) -> bool {
+    group.spec.auto_failover
+        && state.controllers.len() >= MIN_CONTROLLERS
+        && [group.source, standby].into_iter().all(|node| state.supports(node, PROTOCOL_0_4))
+}
+
+/// The confirmed leases of all volumes of a group, and their standby host.
+#[must_use]
+pub fn leases<'a>(state: &'a State, group: &'a Group) -> Option<(NodeId, BTreeMap<&'a String, &'a Pairing>)> {
+    let standby = pairing::of(state, &group.name)?.terms.standby;
+    let is_confirmed = |pairing: &&Pairing| {
+        let terms = &pairing.terms;
+        pairing.stage != PairingStage::Offered
+            && terms.leased
+            && (terms.holder, terms.standby) == (group.source, standby)
+    };
+    let leases = group.volumes.iter().map(|name| Some((name, pairing::of(state, name).filter(is_confirmed)?)));
+    Some((standby, leases.collect::<Option<_>>()?))
+}
+
+/// The host that takes over if the writer has stopped by `time`.
+///
+/// # Errors
+/// Says why none does.
+pub fn successor(state: &State, group: &Group, time: Timestamp) -> Result<NodeId, String> {
+    let Some((node, _)) = leases(state, group) else {
+        let is_offered = |name: &String| pairing::of(state, name).is_some_and(|pairing| !pairing.terms.mirrored);
+        let reason = match group.volumes.iter().all(is_offered) {
+            _ if state.controllers.len() < MIN_CONTROLLERS => TOO_FEW_CONTROLLERS,
+            true => {
+                "its host has not confirmed the lease; a container from an earlier release needs a restart for that"
+            }
+            false if group.mirrored.is_empty() => "no host that is up has a complete standby copy",
+            false => "its standby copy is not in sync",
+        };
+        return Err(reason.to_owned());
+    };
+    let host = node_name(state, node);
+    if !state.is_up(node) {
+        return Err(format!("its standby copy is on {host}, which is down"));
+    }
+    if state.nodes.get(&node).is_some_and(|node| node.availability != Availability::Active) {
+        return Err(format!("its standby copy is on {host}, which accepts no tasks"));
+    }
+    for name in &group.volumes {
+        let found = standby::copies(state, name).find(|found| found.node == node && found.name == group.name);
+        let found = found.ok_or_else(|| format!("{host} has no complete copy of {name}"))?;
+        let age = time.since(found.taken_at);
+        match group.spec.max_loss.filter(|_| !group.mirrored.contains(name)) {
+            _ if found.is_in_sync && group.mirrored.contains(name) => {}
+            Some(max_loss) if age <= max_loss => {}
+            Some(max_loss) => return Err(format!("its copy on {host} is older than `max_loss`, which is {max_loss}")),
+            None if group.mirrored.contains(name) => return Err(format!("{host} may lack writes to {name}")),
+            None => return Err(format!("{name} is not synchronous: give it `mode: sync`, or set `max_loss`")),
+        }
+    }
+    Ok(node)
+}
+
+/// The same for a group whose host is down.
+///
+/// # Errors
+/// Says why the leader waits.
+pub fn promotable(state: &State, group: &Group, time: Timestamp) -> Result<NodeId, String> {
+    let node = successor(state, group, time)?;
+    standby::promotable(state, &group.name, Some(node)).map_err(|rejected| rejected.to_string())?;
+    let mut tasks = group.volumes.iter().flat_map(|name| volumes::tasks(state, name)).peekable();
+    if tasks.peek().is_none() && group.mirrored != group.volumes {
+        return Err("no task waits for it, so a promotion would only lose writes".to_owned());
+    }
+    tasks
+        .try_for_each(|task| reconciliation::check_replaceable(state, &task.service))
+        .map_err(|rejected| rejected.to_string())?;
+    Ok(node)
+}
+
+/// For each volume with `failover: auto`: why the loss of its host leads to no promotion.
+#[must_use]
+pub fn status(state: &State, now: Timestamp) -> BTreeMap<String, Option<String>> {
+    let mut status = BTreeMap::new();
+    for group in groups(state).into_iter().filter(|group| group.spec.auto_failover) {
+        let check = if state.is_up(group.source) { successor } else { promotable };
+        let obstacle = check(state, &group, now).err();
+        status.extend(group.volumes.into_iter().map(|name| (name, obstacle.clone())));
+    }
+    status
+}
+
+/// What a version of a stack asks of standby copies, and the cluster cannot give.
+#[must_use]
+pub fn warnings(state: &State, deployed: Option<&StackSpec>, spec: &StackSpec) -> Vec<String> {
+    let mut warnings = Vec::new();
+    for (key, volume) in &spec.volumes {
+        let before = deployed.and_then(|deployed| deployed.volumes.get(key)?.standby?.sync_size);
+        let Some(standby) = volume.standby else { continue };
+        if standby.auto_failover && state.controllers.len() < MIN_CONTROLLERS {
+            warnings.push(format!("volume `{key}` will not fail over by itself: {TOO_FEW_CONTROLLERS}"));
+        }
+        let Some(size) = standby.sync_size else {
+            warnings.extend(before.map(|_| format!("volume `{key}` loses `mode: sync`: a failover can lose writes")));
+            continue;
+        };
+        if before.is_some_and(|before| size < before) {
+            warnings.push(format!("volume `{key}` keeps its larger size, because an image cannot shrink"));
+        }
+        for node in state.nodes.values() {
+            let (name, description) = (&node.name, &node.description);
+            if let Some(problem) = &description.mirror_problem {
+                warnings.push(format!("{name} can have neither volume `{key}` nor its synchronous copy: {problem}"));
+            } else if description.behind_nat {
+                warnings.push(format!("{name} cannot have the synchronous copy of volume `{key}`: it is behind NAT"));
+            }
+        }
+    }
+    warnings
+}

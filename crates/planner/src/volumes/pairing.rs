@@ -1,0 +1,112 @@
+//! Pure. The record of a volume's [`Pairing`]. The leader decides its changes; each names the epoch that it was decided for.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use stack_model::failover::{Failover, Pairing, PairingStage, Pairings, Terms};
+use stack_model::node::PROTOCOL_0_4;
+use stack_model::{NodeId, Timestamp};
+
+use crate::names::node_name;
+use crate::rejected::Rejected;
+use crate::state::State;
+use crate::volumes::{reconciliation, standby};
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Replication {
+    pub pairing: Option<Pairing>,
+    /// The last epoch with a confirmed mirror, and its end. `None` while the mirror is confirmed again.
+    pub mirrored_until: Option<(u64, Timestamp)>,
+    /// The last automatic promotion.
+    pub failover: Option<Failover>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
+pub enum PairingChange {
+    /// Begins a new epoch. This is also the record that the standby copy is out of date.
+    Offer(Terms),
+    End,
+    Confirm,
+    Revoke,
+    Extend,
+    EndExtension(u64),
+}
+
+#[must_use]
+pub fn of<'a>(state: &'a State, name: &str) -> Option<&'a Pairing> {
+    state.volumes.get(name)?.replication.as_ref()?.pairing.as_ref()
+}
+
+pub(super) fn change(state: &mut State, name: &str, epoch: Option<u64>, change: PairingChange) -> bool {
+    let (revision, since, before) = (state.revision, state.time, of(state, name).cloned());
+    let with = |stage, extension| before.clone().map(|pairing| Pairing { stage, extension, ..pairing });
+    let after = match (change, before.as_ref().map(|pairing| (pairing.stage, pairing.extension))) {
+        _ if before.as_ref().map(|pairing| pairing.epoch) != epoch => return false,
+        (PairingChange::Offer(terms), _) if standby::source(state, name) == Some(terms.holder) => {
+            Some(Pairing { epoch: revision, since, terms, stage: PairingStage::Offered, extension: None })
+        }
+        (PairingChange::End, Some(_)) => None,
+        (PairingChange::Confirm, Some((PairingStage::Offered, extension))) => with(PairingStage::Confirmed, extension),
+        (PairingChange::Revoke, Some((PairingStage::Confirmed, extension))) => with(PairingStage::Revoked, extension),
+        (PairingChange::Extend, Some((stage, _))) if stage != PairingStage::Revoked => with(stage, Some(revision)),
+        (PairingChange::EndExtension(ended), Some((stage, extension))) if extension == Some(ended) => with(stage, None),
+        _ => return false,
+    };
+    let Some(volume) = state.volumes.get_mut(name) else { return false };
+    let replication = volume.replication.get_or_insert_default();
+    let mirrored = |pairing: &Option<Pairing>| {
+        pairing.as_ref().filter(|one| one.terms.mirrored && one.stage != PairingStage::Offered).map(|one| one.epoch)
+    };
+    match (mirrored(&before), mirrored(&after)) {
+        (_, Some(_)) => replication.mirrored_until = None,
+        (Some(epoch), None) => replication.mirrored_until = Some((epoch, since)),
+        (None, None) => {}
+    }
+    replication.pairing = after;
+    true
+}
+
+/// Promotes the copy on `node`, if all its volumes still have the revoked leases whose expiry the leader has seen.
+pub(super) fn fail_over(
+    state: &mut State,
+    name: &str,
+    node: NodeId,
+    epochs: &BTreeMap<String, u64>,
+) -> Result<bool, Rejected> {
+    let Ok(found) = standby::promotable(state, name, Some(node)) else { return Ok(false) };
+    let failover = |name: &str| {
+        let pairing = of(state, name).filter(|one| one.stage == PairingStage::Revoked && one.terms.standby == node)?;
+        let copy = standby::copies(state, name).find(|copy| copy.node == node && copy.name == found.name)?;
+        let (from, to) = (node_name(state, pairing.terms.holder), node_name(state, node));
+        let failover = Failover { time: state.time, from, to, lost_since: (!copy.is_in_sync).then_some(copy.taken_at) };
+        (epochs.get(name) == Some(&pairing.epoch)).then(|| (name.to_owned(), failover))
+    };
+    let all: Option<Vec<_>> = standby::promoted(state, name, &found).into_iter().map(failover).collect();
+    let Some(all) = all else { return Ok(false) };
+    standby::promote(state, name, node)?;
+    for (name, failover) in all {
+        if let Some(volume) = state.volumes.get_mut(&name) {
+            volume.replication.get_or_insert_default().failover = Some(failover);
+        }
+    }
+    Ok(true)
+}
+
+/// A node's part in the pairings.
+pub(crate) fn assigned(state: &State, node: NodeId) -> Pairings {
+    let mut assigned = Pairings::default();
+    for (name, volume) in state.volumes.iter().filter(|(_, one)| one.replication.is_some()) {
+        if !state.supports(node, PROTOCOL_0_4) {
+            break;
+        }
+        let pairing = of(state, name).filter(|one| [one.terms.holder, one.terms.standby].contains(&node));
+        assigned.volumes.extend(pairing.map(|pairing| (name.clone(), pairing.clone())));
+        if !volume.is_on(node) && super::inventory::reported(state, name, node).is_some() {
+            assigned.superseded.insert(name.clone());
+        }
+        assigned.are_unknown = reconciliation::awaited_hosts(state).is_some();
+    }
+    assigned
+}

@@ -1,0 +1,206 @@
+//! The leader promotes a copy only after every grant has expired, and only one that the stack file allows.
+
+use std::collections::BTreeMap;
+
+use stack_impact::failover::status;
+use stack_leader::failover::{Arbiter, extend};
+use stack_leader::standby::{FullDisks, targets};
+use stack_leader::{Decision, Now};
+use stack_model::failover::{Failover, Pairing, PairingStage, PairingStatus};
+use stack_model::inventory::{Inventory, ReplicaEpoch, StandbyCopy, VolumeIdentity};
+use stack_model::spec::{StandbySpec, VolumeSpec};
+use stack_model::{Milliseconds, NodeId, Readiness, Report};
+use stack_planner::Command;
+use stack_planner::state::ControllerMember;
+use stack_planner::volumes::pairing;
+use stack_testkit::cluster::{Cluster, node};
+use stack_testkit::specs::service;
+
+use crate::moves::{number_of, with_volumes};
+
+const VOLUME: &str = "shop_rows";
+
+struct Pair {
+    cluster: Cluster,
+    arbiter: Arbiter,
+    term: u64,
+    holder: u64,
+    standby: u64,
+}
+
+impl Pair {
+    /// With a confirmed lease that has just been granted. Without `max_loss`, the volume is synchronous.
+    fn new(max_loss: Option<u64>) -> Self {
+        let mut cluster = Cluster::of_nodes(3);
+        cluster.state.controllers.extend((1..=3).map(|raft_id| (node(raft_id), ControllerMember { raft_id })));
+        let standby = Some(StandbySpec {
+            auto_failover: true,
+            max_loss: max_loss.map(Milliseconds::from_seconds),
+            sync_size: max_loss.is_none().then_some(1 << 30),
+            ..StandbySpec::rounds(Milliseconds(1000), Milliseconds(1000))
+        });
+        cluster.deploy(with_volumes(service("db"), &["rows"], &VolumeSpec { standby, ..VolumeSpec::default() }));
+        cluster.settle_over_time();
+        let holder = number_of(&cluster);
+        let mut pair = Self { cluster, arbiter: Arbiter::default(), term: 1, holder, standby: 0 };
+        let images = max_loss.is_none().then(|| VOLUME.to_owned()).into_iter().collect();
+        pair.report(node(holder), Inventory { volumes: identities(), images, ..Inventory::default() });
+        let (_, target) = targets(&pair.cluster.state, &FullDisks::default(), pair.cluster.now).remove(0);
+        pair.standby = (1..=3).find(|number| Some(node(*number)) == target).expect("a target");
+        pair.run(0);
+        pair.catch_up();
+        assert_eq!((pair.pairing().stage, pair.obstacle()), (PairingStage::Confirmed, None));
+        pair
+    }
+
+    fn report(&mut self, node: NodeId, inventory: Inventory) {
+        let generation = self.cluster.state.generations[&node];
+        let report = Report { node, generation, tasks: BTreeMap::new(), inventory: Some(inventory) };
+        self.cluster.must(Command::Report { reports: vec![report] });
+    }
+
+    fn catch_up(&mut self) {
+        let replica = pairing::of(&self.cluster.state, VOLUME).filter(|one| one.terms.mirrored);
+        let replicas = replica.map(|one| (VOLUME.to_owned(), ReplicaEpoch { epoch: one.epoch, since: one.since }));
+        let copy = StandbyCopy {
+            volumes: identities(),
+            taken_at: Some(self.cluster.now),
+            replicas: replicas.into_iter().collect(),
+        };
+        self.report(
+            node(self.standby),
+            Inventory { standbys: [(VOLUME.to_owned(), copy)].into(), ..Inventory::default() },
+        );
+        self.run(0);
+        assert!(self.renew(self.holder, PairingStatus { is_enforced: true, ..PairingStatus::default() }));
+    }
+
+    fn pairing(&self) -> Pairing {
+        pairing::of(&self.cluster.state, VOLUME).expect("a pairing").clone()
+    }
+
+    /// Returns whether the lease is granted.
+    fn renew(&mut self, host: u64, status: PairingStatus) -> bool {
+        let statuses = [(VOLUME.to_owned(), PairingStatus { epoch: self.pairing().epoch, ..status })].into();
+        let granted = self.arbiter.renew(&self.cluster.state, node(host), statuses, self.cluster.now);
+        self.run(0);
+        granted.contains(VOLUME)
+    }
+
+    fn run(&mut self, milliseconds: u64) {
+        self.cluster.pass(milliseconds);
+        let now = Now { cluster: self.cluster.now, monotonic: self.cluster.now };
+        self.arbiter.enter(self.term, now.monotonic);
+        while let Decision::Propose(command) = self.arbiter.decide(&self.cluster.state, &mut FullDisks::default(), now)
+        {
+            assert!(self.cluster.must(*command).changed);
+        }
+    }
+
+    fn lose_holder(&mut self) {
+        self.cluster.set_readiness(self.holder, Readiness::Down);
+        self.run(0);
+    }
+
+    fn let_standby_expire(&mut self) {
+        assert!(!self.renew(self.standby, PairingStatus { has_expired: true, ..PairingStatus::default() }));
+    }
+
+    fn failover(&self) -> Option<Failover> {
+        self.cluster.state.volumes[VOLUME].replication.as_ref()?.failover.clone()
+    }
+
+    fn obstacle(&self) -> Option<String> {
+        status(&self.cluster.state, self.cluster.now).remove(VOLUME).flatten()
+    }
+
+    /// Asserts that the promotion takes exactly this long.
+    fn promotes_after(&mut self, milliseconds: u64) -> Failover {
+        self.run(milliseconds - 1);
+        self.let_standby_expire();
+        assert_eq!(self.failover(), None);
+        self.run(1);
+        self.failover().expect("a failover")
+    }
+}
+
+fn identities() -> BTreeMap<String, VolumeIdentity> {
+    [(VOLUME.to_owned(), VolumeIdentity { id: Some("first".to_owned()), generation: 1 })].into()
+}
+
+#[test]
+fn a_promotion_waits_for_the_lease_and_names_its_loss() {
+    for max_loss in [None, Some(60)] {
+        let mut pair = Pair::new(max_loss);
+        let round = pair.cluster.now;
+        pair.lose_holder();
+        assert!(!pair.renew(pair.holder, PairingStatus::default()), "a revoked lease is not renewed");
+        assert_eq!(pair.promotes_after(5500).lost_since, max_loss.map(|_| round));
+    }
+}
+
+#[test]
+fn a_promotion_needs_the_word_of_the_standby_host() {
+    let mut pair = Pair::new(None);
+    pair.lose_holder();
+    pair.run(600_000);
+    assert_eq!(pair.failover(), None);
+    pair.let_standby_expire();
+    assert!(pair.failover().is_some());
+}
+
+#[test]
+fn a_new_leader_waits_for_the_grants_of_its_predecessor() {
+    let mut pair = Pair::new(None);
+    pair.run(60_000);
+    pair.term += 1;
+    pair.lose_holder();
+    pair.promotes_after(5500);
+}
+
+#[test]
+fn an_extended_lease_is_waited_for() {
+    let mut pair = Pair::new(None);
+    let command = extend(&pair.cluster.state, node(pair.holder), VOLUME, pair.pairing().epoch);
+    pair.cluster.must(command.expect("an extension"));
+    pair.lose_holder();
+    pair.promotes_after(66_000);
+}
+
+#[test]
+fn a_holder_that_returns_in_time_gets_a_new_epoch() {
+    let mut pair = Pair::new(Some(60));
+    pair.lose_holder();
+    let revoked = pair.pairing();
+    pair.cluster.set_readiness(pair.holder, Readiness::Ready);
+    pair.run(10_000);
+    assert!(pair.pairing().epoch > revoked.epoch && pair.renew(pair.holder, PairingStatus::default()));
+    assert_eq!(pair.failover(), None);
+}
+
+#[test]
+fn a_round_beyond_max_loss_is_not_promoted_and_its_writer_goes_on() {
+    let mut pair = Pair::new(Some(60));
+    pair.run(60_001);
+    pair.lose_holder();
+    pair.let_standby_expire();
+    assert!(pair.obstacle().expect("a reason").contains("older than `max_loss`"));
+    assert_eq!((pair.pairing().stage, pair.failover()), (PairingStage::Confirmed, None));
+}
+
+#[test]
+fn a_replica_that_has_stalled_is_promoted_only_after_it_has_caught_up() {
+    for has_caught_up in [false, true] {
+        let mut pair = Pair::new(None);
+        pair.renew(pair.holder, PairingStatus { is_stalled: true, ..PairingStatus::default() });
+        pair.renew(pair.holder, PairingStatus { is_enforced: true, ..PairingStatus::default() });
+        assert_eq!(pair.obstacle().as_deref(), Some("its standby copy is not in sync"));
+        if has_caught_up {
+            pair.catch_up();
+        }
+        pair.lose_holder();
+        pair.run(10_000);
+        pair.let_standby_expire();
+        assert_eq!(pair.failover().is_some(), has_caught_up);
+    }
+}
