@@ -17,6 +17,7 @@ mod doctor;
 mod earlier;
 mod encryption;
 mod exec;
+mod failover;
 mod failures;
 mod files;
 mod forwarder;

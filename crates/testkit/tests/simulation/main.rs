@@ -1,5 +1,6 @@
 //! Simulated clusters from many seeds. `SIMULATION_SEED=n` repeats one, `SIMULATION_SEEDS=n` sets their number.
 
+mod leases;
 mod on_call;
 
 use stack_testkit::simulation::{

@@ -1,0 +1,213 @@
+//! A synchronous volume is a volume like any other.
+
+use nix::sys::signal::Signal;
+use serde_json::{Value, json};
+use stack_testenv::namespaced::text;
+
+use super::hosts::signal;
+use super::{ROUNDS, SYNC, Service, Site};
+
+/// A second service of the storage group, which depends on the first and has no restart policy.
+fn with_reader(file: &mut Value) {
+    file["services"]["reader"] = json!({
+        "image": "busybox:test",
+        "init": true,
+        "command": ["sleep", "1000000"],
+        "volumes": ["orders:/data:ro"],
+        "depends_on": ["orders"],
+        "deploy": {"restart_policy": {"condition": "none"}, "update_config": {"monitor": "1s"}},
+    });
+}
+
+fn exec(site: &Site, service: &str, script: &str) -> String {
+    site.cluster.stack_ok(&["exec", service, "--", "sh", "-c", script]).trim().to_owned()
+}
+
+#[test]
+fn a_volume_converts_in_both_directions_and_grows() {
+    let site = Site::calm(3);
+    let deploy = |standby| {
+        let service = Service::file("orders", standby);
+        site.deploy(std::slice::from_ref(&service), with_reader);
+        site.wait_for_commit(&service, |_| true);
+        assert_eq!(site.audit(&service, &[]), Ok(()));
+        service
+    };
+    let look = |service| exec(&site, service, "cd /data; stat -c '%n %u %a %h' . private; readlink link; md5sum large");
+    let mebibytes = || exec(&site, "shop/orders", "df -Pm /data | awk 'END {print $2}'").parse::<u64>().unwrap();
+    deploy("null");
+    exec(
+        &site,
+        "shop/orders",
+        "cd /data; chown 7 .; touch private; chmod 600 private; ln private other; ln -s rows link; head -c 130m /dev/zero | tr '\\0' x >large",
+    );
+    let before = look("shop/orders");
+
+    // The old task goes on while the files do not fit.
+    let small = Service::file("orders", r#"{"mode": "sync", "size": "128M"}"#);
+    let task = site.cluster.wait_ready("shop/orders", 1)[0]["id"].clone();
+    site.cluster.stack_ok(&["deploy", "--detach", &site.stack_file(&[small], with_reader)]);
+    site.cluster.wait("the reason", || {
+        let tasks = text(&site.cluster.stack(&["ps", "shop"]));
+        tasks.contains("do not fit into its `size` of 128 MiB").then_some(()).ok_or(tasks)
+    });
+    assert_eq!(site.cluster.wait_ready("shop/orders", 1)[0]["id"], task);
+
+    let service = deploy(SYNC);
+    assert!((200..256).contains(&mebibytes()) && look("shop/reader") == before);
+    assert_eq!(exec(&site, "shop/orders", "ls -A /data | xargs"), "large link other private rows");
+    assert!(site.volume(&service)["size_bytes"].as_u64() > Some(130 << 20));
+    site.wait_until_armed(&service);
+
+    deploy(r#"{"failover": "auto", "mode": "sync", "size": "500M"}"#);
+    assert!((450..512).contains(&mebibytes()));
+    exec(&site, "shop/orders", "head -c 150m /dev/zero >/data/more && rm /data/more");
+    let [_, standby] = site.wait_until_armed(&service);
+    site.cluster.stack_ok(&["volume", "failover", "shop_orders"]);
+    assert!(site.wait_for_commit(&service, |_| true) == standby && mebibytes() > 450 && look("shop/reader") == before);
+
+    let service = deploy(ROUNDS);
+    assert!(mebibytes() > 512 && look("shop/reader") == before);
+    let [_, standby] = site.wait_until_armed(&service);
+    let replica = site.cluster.host_directory(&standby).join("state/volumes/.replicas/shop_orders");
+    site.cluster.wait("the end of the replica", || if replica.exists() { Err(site.volume(&service)) } else { Ok(()) });
+    site.cluster.down();
+}
+
+#[test]
+fn backups_restores_moves_and_copies_work_on_a_mirrored_volume() {
+    let (site, service) = (
+        Site::calm(3),
+        Service::file(
+            "orders",
+            r#"{"failover": "auto", "mode": "sync", "size": "128M", "max_loss": "1m", "every": "2s"}"#,
+        ),
+    );
+    let cluster = &site.cluster;
+    // The other volume of the task is copied in rounds, and goes with it.
+    site.deploy(std::slice::from_ref(&service), |file| {
+        file["volumes"]["log"] = json!({});
+        file["services"]["orders"]["volumes"].as_array_mut().unwrap().push(json!("log:/log"));
+    });
+    let [holder, standby] = site.wait_until_armed(&service);
+    cluster.stack_ok(&["cp", &cluster.file("note", "first"), "shop/orders:/data/note"]);
+    exec(&site, "shop/orders", "echo beside >/log/note");
+    let backup = cluster.scratch().join("orders.tar").display().to_string();
+    cluster.stack_ok(&["volume", "backup", "shop_orders", &backup]);
+
+    let third = ["node1", "node2", "node3"].into_iter().find(|host| ![&*holder, &*standby].contains(host)).unwrap();
+    cluster.stack_ok(&["volume", "move", "shop_orders", "--to", third]);
+    assert_eq!(site.wait_for_commit(&service, |_| true), third);
+    assert_eq!(
+        (site.audit(&service, &[]), &*exec(&site, "shop/orders", "cat /log/note; echo second >/data/note")),
+        (Ok(()), "beside")
+    );
+
+    site.wait_until_armed(&service);
+    cluster.stack_ok(&["stop", "shop/orders"]);
+    cluster.stack_ok(&["volume", "restore", "shop_orders", &backup]);
+    assert!(cluster.host_directory(third).join("state/volumes/shop_orders/image").exists(), "also without a task");
+    cluster.stack_ok(&["start", "shop/orders"]);
+    site.cluster.wait("the mirror", || {
+        Some(site.volume(&service)).filter(|volume| volume["standby"]["in_sync"] == true).ok_or(())
+    });
+    site.wait_until_armed(&service);
+    cluster.stack_ok(&["volume", "failover", "shop_orders"]);
+    assert_eq!(exec(&site, "shop/orders", "cat /data/note"), "first");
+
+    cluster.stack_ok(&["rm", "shop"]);
+    cluster.wait("the end of all mirrors and images", || {
+        let _ = cluster.stack(&["volume", "prune", "--yes"]);
+        let _ = cluster.stack(&["volume", "rm", "shop_orders"]);
+        let left = ["node1", "node2", "node3"].map(|host| site.processes(host, &["stack-mirror"])).concat();
+        if left.is_empty() { Ok(()) } else { Err(text(&cluster.stack(&["volume", "ls"]))) }
+    });
+    site.cluster.down();
+}
+
+#[test]
+fn a_mirror_has_bounded_memory_and_resends_only_changes() {
+    let (site, service) = (Site::calm(3), Service::file("orders", SYNC));
+    site.deploy(std::slice::from_ref(&service), |file| file["services"]["orders"]["mem_limit"] = json!("32m"));
+    let [holder, standby] = site.wait_until_armed(&service);
+    let peak_kibibytes = || {
+        let status =
+            std::fs::read_to_string(format!("/proc/{}/status", site.processes(&holder, &["stack-mirror"])[0])).unwrap();
+        status
+            .lines()
+            .find_map(|line| line.strip_prefix("VmHWM:")?.trim().strip_suffix(" kB")?.parse::<u64>().ok())
+            .unwrap()
+    };
+    let resent = || {
+        let log = std::fs::read_to_string(site.cluster.host_directory(&holder).join("log/stackd.log")).unwrap();
+        let last = log.lines().rfind(|line| line.contains("mode=Mirrored")).unwrap();
+        last.split_once("resent_bytes=").unwrap().1.split(' ').next().unwrap().parse::<u64>().unwrap()
+    };
+    let before = peak_kibibytes();
+
+    // The writer's memory limit forces writeback, and the replica takes nothing.
+    let replica = site.processes(&standby, &["stack-mirror"]);
+    signal(&replica, Signal::SIGSTOP);
+    exec(&site, "shop/orders", "head -c 120m /dev/urandom >/data/large && sync /data/large");
+    assert!(peak_kibibytes() < before + (24 << 10), "{} KiB after {before}", peak_kibibytes());
+    site.wait_until_armed(&service);
+
+    let sent = resent();
+    site.cluster.dev(&["partition", &standby]);
+    exec(&site, "shop/orders", "head -c 1m /dev/urandom >/data/small && sync /data/small");
+    site.cluster.dev(&["heal", &standby]);
+    site.wait_until_armed(&service);
+    assert!((1 << 20..16 << 20).contains(&(resent() - sent)), "{} bytes", resent() - sent);
+
+    let sums = exec(&site, "shop/orders", "md5sum /data/large /data/small");
+    site.cluster.stack_ok(&["volume", "failover", "shop_orders"]);
+    assert_eq!(exec(&site, "shop/orders", "md5sum /data/large /data/small"), sums);
+
+    let [_, drained] = site.wait_until_armed(&service);
+    site.cluster.stack_ok(&["node", "drain", &drained, "--wait"]);
+    let standby = &site.volume(&service)["standby"];
+    assert!(standby["in_sync"] == true && standby["node"] != drained, "{standby}");
+    site.cluster.down();
+}
+
+#[test]
+fn a_host_that_shuts_down_hands_its_volumes_over_without_loss() {
+    let slow = r#"{"failover": "auto", "max_loss": "2h", "every": "1h"}"#;
+    let (site, service) = (Site::calm(3), Service::file("rows", slow));
+    site.deploy(std::slice::from_ref(&service), |_| ());
+    let [holder, standby] = site.wait_until_armed(&service);
+    let systemctl = site.switches.path().join("systemctl");
+    std::fs::write(&systemctl, "#!/bin/sh\necho stopping\n").unwrap();
+    std::fs::set_permissions(systemctl, std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
+    let environment = "PATH=$here:$PATH\nmount -t tmpfs run /run && mkdir -p /run/systemd/system\n";
+    std::fs::write(site.switches.path().join("environment"), environment).unwrap();
+    site.cluster.dev(&["restart", &holder, "--daemon"]);
+    site.wait_until_armed(&service);
+    site.wait_for_commit(&service, |host| host == holder);
+
+    signal(&site.processes(&holder, &["stackd"]), Signal::SIGTERM);
+    site.wait_for_commit(&service, |host| host == standby);
+    assert_eq!(site.audit(&service, &[]), Ok(()));
+    site.cluster.down();
+}
+
+#[test]
+fn a_copy_outlasts_the_removal_of_a_stack_whose_host_has_just_died() {
+    let (site, service) = (Site::up(5, &["--set", "node_timeout=8s"]), Service::file("orders", SYNC));
+    let file = site.stack_file(std::slice::from_ref(&service), |file| {
+        file["services"]["orders"]["deploy"]["placement"] = json!({"constraints": ["node.role == worker"]});
+    });
+    site.cluster.stack_ok(&["deploy", &file]);
+    let [holder, standby] = site.wait_until_armed(&service);
+    site.cluster.dev(&["kill", &holder]);
+    site.cluster.stack_ok(&["rm", "shop", "--detach"]);
+    site.wait_for_status(&format!("{holder} is down"));
+    site.cluster.wait("the deploy", || {
+        let output = site.cluster.stack(&["deploy", "--detach", &file]);
+        output.status.success().then_some(()).ok_or_else(|| text(&output))
+    });
+    crate::standby::promote(&site.cluster, "shop_orders");
+    site.wait_for_commit(&service, |host| host == standby);
+    assert_eq!(site.audit(&service, &[]), Ok(()));
+    site.cluster.down();
+}
