@@ -75,6 +75,14 @@ pub struct Standby {
     pub taken_at: Option<u64>,
     #[serde(default)]
     pub promoting: bool,
+    pub last_failover: Option<Failover>,
+}
+
+#[derive(Debug, Clone, Copy, Deserialize)]
+pub struct Failover {
+    pub time: u64,
+    /// The start of the window of lost writes, if there is one.
+    pub lost_since: Option<u64>,
 }
 
 #[derive(Debug, Clone, Default, Deserialize)]

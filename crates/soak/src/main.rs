@@ -53,6 +53,9 @@ struct Arguments {
     /// Generates work on storage that is shared by pinned, spread or global services.
     #[arg(long, conflicts_with_all = ["incidents", "traffic"])]
     apart: bool,
+    /// Generates work on volumes with `failover: auto`, in both modes.
+    #[arg(long, conflicts_with_all = ["incidents", "traffic", "apart"])]
+    failover: bool,
     /// Number of clusters at once.
     #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u8).range(1..))]
     jobs: u8,
@@ -133,6 +136,8 @@ fn cases(arguments: &Arguments) -> io::Result<Box<dyn Iterator<Item = (String, S
             (format!("traffic-{seed}"), Scenario::Incidents(case::traffic::generate(seed)))
         } else if arguments.incidents {
             (format!("incidents-{seed}"), Scenario::Incidents(case::incidents::generate(seed)))
+        } else if arguments.failover {
+            (format!("failover-{seed}"), Scenario::Storage(Case::generate_with_failover(seed)))
         } else if arguments.apart {
             (format!("apart-{seed}"), Scenario::Storage(Case::generate_apart(seed)))
         } else {

@@ -41,6 +41,11 @@ fn services_that_are_kept_apart_keep_their_copies() {
 }
 
 #[test]
+fn volumes_that_fail_over_lose_only_what_is_reported() {
+    soak(1, 20, &["--failover"]);
+}
+
+#[test]
 fn incidents_end_with_the_last_good_release_and_the_right_alerts() {
     stack_testenv::require(&["docker", "nft"]);
     soak(1, 8, &["--incidents"]);

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::project::{Kind, Mount, Placement, Project, Service, Source};
+use super::project::{Kind, Mode, Mount, Placement, Project, Service, Source};
 
 const SLOT: &str = "{{.Task.Slot}}";
 
@@ -46,6 +46,9 @@ impl Project {
             },
             "volumes": service.mounts.iter().map(|mount| self.mount(mount)).collect::<Vec<_>>(),
         });
+        if self.failover.is_some() {
+            keys["environment"]["FSYNC"] = json!("yes");
+        }
         match service.kind {
             Kind::Server if service.replicas == 1 => {}
             Kind::Server => keys["deploy"]["replicas"] = json!(service.replicas),
@@ -96,7 +99,11 @@ impl Project {
             keys["x-stack-per-replica"] = json!(true);
         }
         if volume.standby && self.can_have_standby(index) {
-            keys["x-stack-standby"] = json!({"every": "2s"});
+            keys["x-stack-standby"] = match self.failover {
+                None => json!({"every": "2s"}),
+                Some(Mode::Rounds) => json!({"failover": "auto", "every": "2s", "max_loss": "2m"}),
+                Some(Mode::Sync) => json!({"failover": "auto", "mode": "sync", "size": "128M"}),
+            };
         }
         if volume.backup {
             // Only `stack backup run` may write one, so that the operator knows the age of the newest.

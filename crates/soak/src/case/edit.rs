@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::project::{Mount, Project, Service};
+use super::project::{Mode, Mount, Project, Service};
 
 /// A `service`, `volume` or `mount` is an index modulo their number.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -21,6 +21,7 @@ pub enum Edit {
     SetReplicas { service: usize, replicas: u32 },
     ToggleStandby { volume: usize },
     TogglePerReplica { volume: usize },
+    SwitchStandbyMode,
 }
 
 fn at<T>(items: &mut [T], index: usize) -> Option<&mut T> {
@@ -43,7 +44,7 @@ impl Edit {
 
     /// `None` if the project lacks what the edit is about.
     fn apply(&self, project: &mut Project) -> Option<()> {
-        let Project { name, services, volumes, shipped, .. } = project;
+        let Project { name, services, volumes, shipped, failover, .. } = project;
         match self {
             Self::Revise { service } => at(services, *service)?.revision += 1,
             Self::ReviseAll => services.iter_mut().for_each(|service| service.revision += 1),
@@ -65,6 +66,9 @@ impl Edit {
             Self::SetReplicas { service, replicas } => at(services, *service)?.replicas = *replicas,
             Self::ToggleStandby { volume } => at(volumes, *volume)?.standby ^= true,
             Self::TogglePerReplica { volume } => at(volumes, *volume)?.per_replica ^= true,
+            Self::SwitchStandbyMode => {
+                *failover = Some(if (*failover)? == Mode::Sync { Mode::Rounds } else { Mode::Sync })
+            }
         }
         Some(())
     }

@@ -230,7 +230,8 @@ impl Generator {
         let services = (0..self.random.pick(&[1, 1, 2, 2, 3, 3, 4])).map(|_| self.service()).collect();
         // The only controller cannot be lost for good, nor can a task on it outlive its host.
         let spares_first_host = self.controllers == 1 && self.random.percent(90);
-        let mut project = Project { name: "shop".to_owned(), services, volumes, spares_first_host, shipped: 1 };
+        let mut project =
+            Project { name: "shop".to_owned(), services, volumes, spares_first_host, shipped: 1, failover: None };
         project.normalize();
         project
     }

@@ -2,6 +2,7 @@
 
 mod compose;
 mod edit;
+mod failover;
 mod generate;
 pub mod incidents;
 mod project;

@@ -17,6 +17,15 @@ pub struct Project {
     pub spares_first_host: bool,
     /// The content of the shipped files.
     pub shipped: u32,
+    /// Standby copies are promoted automatically, and services call `fsync`.
+    #[serde(default)]
+    pub failover: Option<Mode>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+pub enum Mode {
+    Rounds,
+    Sync,
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]

@@ -35,6 +35,7 @@ impl Operator<'_> {
             let is_late = Instant::now() > deadline && looks >= MIN_LOOKS;
             match seen {
                 Some(seen) => {
+                    self.ledger.note_failovers(&seen);
                     let (passing, certain): (Vec<_>, Vec<_>) =
                         judge(self, &seen).into_iter().partition(Violation::may_pass);
                     let is_over = passing.is_empty() || is_late;

@@ -7,13 +7,16 @@ mode=$1
 set -- $TASK
 seat=$2 writer="${1#*/}@$3#$RANDOM$RANDOM" number=0
 
+# With FSYNC, only a row on the disk is acknowledged, also by a probe.
+flush() { [ -z "$FSYNC" ] || sync "$1" "${1%/*}"; }
+
 append() {
     number=$((number + 1))
     for access in $STORES; do
         directory=${access#*,}
         row="row ${access##*,} $seat $writer $number ;"
         # The first newline ends a row that a full disk has cut short. The log acknowledges the row.
-        case $access in rw,*) printf '\n%s\n' "$row" >>"${directory%,*}/rows" && echo "$row" ;; esac
+        case $access in rw,*) printf '\n%s\n' "$row" >>"${directory%,*}/rows" && flush "${directory%,*}/rows" && echo "$row" ;; esac
     done
 }
 
@@ -24,7 +27,7 @@ probe)
     for access in $STORES; do
         directory=${access#*,}
         echo "store ${access%%,*} ${access##*,}"
-        [ ! -e "${directory%,*}/rows" ] || cat "${directory%,*}/rows" || exit 1
+        [ ! -e "${directory%,*}/rows" ] || { cat "${directory%,*}/rows" && flush "${directory%,*}/rows"; } || exit 1
         echo
     done
     echo end

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use super::ledger::{Account, Consent, Ledger, Sighting};
 use super::{Breach, Violation};
 use crate::case::{Kind, Project};
-use crate::listing::mentions;
+use crate::listing::{Observation, mentions};
 use crate::rows::{Probe, Row, Store};
 
 #[derive(Debug, Clone, Default)]
@@ -173,6 +173,19 @@ impl Ledger {
             }
         }
         Vec::new()
+    }
+
+    /// `failover: auto` agrees to the loss that `stack volume ls` reports, and to no other.
+    pub fn note_failovers(&mut self, seen: &Observation) {
+        for volume in &seen.volumes {
+            let Some(failover) = volume.standby.as_ref().and_then(|standby| standby.last_failover) else { continue };
+            let is_new = self.failovers.insert((volume.name.clone(), failover.time));
+            let Some(since) = failover.lost_since.filter(|_| is_new) else { continue };
+            for (_, account) in self.named_in(&volume.name) {
+                account.discarded.clear();
+                account.agree(&Outcome { started: failover.time, ..Outcome::default() }, account.rows_at(since), false);
+            }
+        }
     }
 
     fn named_in<'a>(&'a mut self, text: &'a str) -> impl Iterator<Item = (&'a Store, &'a mut Account)> {

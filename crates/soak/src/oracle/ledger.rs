@@ -19,6 +19,8 @@ pub struct Ledger {
     /// The last time with an injected fault.
     pub(super) last_fault: u64,
     last_look: u64,
+    /// The automatic promotions that were taken note of, by volume and time.
+    pub(super) failovers: BTreeSet<(String, u64)>,
     /// The processes that answered then.
     writers: BTreeSet<String>,
 }

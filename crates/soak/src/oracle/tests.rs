@@ -157,6 +157,7 @@ fn services_that_share_a_store_share_a_host_and_its_rows() {
 #[test]
 fn a_nested_mount_is_apart_from_the_outer_one_only_after_a_warning() {
     let project = Project {
+        failover: None,
         name: "shop".to_owned(),
         services: Vec::new(),
         volumes: Vec::new(),
