@@ -19,7 +19,7 @@ CLIENTS_PATH := $(CURDIR)/target/clients/bin:$$PATH
 BENCH = $(SUDO) "$(TARGET)/release/stack-bench" --programs "$(or $(STACK_PROGRAMS),target/release)" $(if $(RUNS),--runs $(RUNS))
 BENCH_SUITES := $(addprefix bench-,containers phases services writes failover images builds swarm volumes ingress console idle)
 
-.PHONY: all build static install dist test-release demo-programs demo console console-bundle check test test-full differential soak bench bench-tool benchmarks $(BENCH_SUITES) bench-hosts bench-quick bench-networks bench-access bench-scale profile fix lint preflight packages test-packages
+.PHONY: all build static install dist test-release demo-programs demo console console-bundle check test test-full differential soak bench bench-tool services-image benchmarks $(BENCH_SUITES) bench-hosts bench-quick bench-networks bench-access bench-scale profile fix lint preflight packages test-packages
 
 all: build
 
@@ -119,6 +119,11 @@ bench-tool: $(if $(STACK_PROGRAMS),,build) test-packages
 
 $(BENCH_SUITES): bench-%: bench-tool
 	@$(BENCH) $* $(OPTIONS)
+
+bench-volumes: services-image
+
+services-image: test-packages
+	@scripts/test-images services
 
 bench-hosts: bench-containers bench-services bench-writes bench-failover
 

@@ -7,6 +7,7 @@ mod debian;
 mod failover;
 mod images;
 mod ingress;
+mod pgbench;
 mod proxies;
 mod services;
 mod swarm;
@@ -36,7 +37,7 @@ pub enum Suite {
     Builds(builds::Options),
     /// Listings of the Swarm API with many services, beside Swarm.
     Swarm(swarm::Options),
-    /// Moves, backups and standby copies, beside rsync.
+    /// Moves, backups and standby copies, beside rsync, and synchronous volumes beside PostgreSQL's replication.
     Volumes(volumes::Options),
     /// The proxy beside nginx, Caddy and Traefik.
     Ingress(ingress::Options),

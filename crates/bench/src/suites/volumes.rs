@@ -32,6 +32,8 @@ pub struct Options {
     /// Its size.
     #[arg(long, default_value_t = 2048, value_parser = clap::value_parser!(u64).range(8..=1 << 20))]
     mebibytes: u64,
+    #[command(flatten)]
+    pgbench: super::pgbench::Options,
 }
 
 #[derive(Clone, Copy, PartialEq, clap::ValueEnum)]
@@ -95,6 +97,10 @@ fn write_random(path: &Path, offset: u64, bytes: u64) -> Result<u64> {
 }
 
 pub fn run(workspace: &Workspace, options: &Options, report: &mut Report) -> Result<()> {
+    super::pgbench::run(workspace, &options.pgbench, report)?;
+    if options.pgbench.pgbench_only {
+        return Ok(());
+    }
     report.note(format!("a volume of {} MiB", options.mebibytes));
     for (kind, shape) in
         options.file_systems.iter().flat_map(|kind| options.shapes.iter().map(move |shape| (kind, *shape)))
