@@ -105,7 +105,7 @@ impl Store {
             return;
         }
         if tokio::time::timeout(HANDOVER_TIMEOUT, self.leadership_change(true)).await.is_err() {
-            tracing::debug!("no controller took over leadership in time");
+            tracing::info!("no controller took over leadership in time");
         }
     }
 

@@ -18,6 +18,8 @@ use super::{Control, RETRY};
 const TICK: Duration = Duration::from_millis(100);
 /// Each new leader waits for slow nodes anew, so leaders must not take turns for ever.
 const RESIGNATION_INTERVAL: Duration = Duration::from_secs(600);
+/// In each interval. A handover can fail, and a leader that nothing reaches can still win the election that follows.
+const MAX_RESIGNATIONS: usize = 3;
 
 pub(super) struct Heartbeats {
     liveness: Liveness,
@@ -56,6 +58,15 @@ impl Heartbeats {
     }
 }
 
+/// Counts an attempt, if it is allowed.
+fn may_resign(control: &Control) -> bool {
+    let mut attempts = control.inner.resignations.lock();
+    attempts.retain(|at| at.elapsed() < RESIGNATION_INTERVAL);
+    let is_allowed = attempts.len() < MAX_RESIGNATIONS;
+    attempts.extend(is_allowed.then(Instant::now));
+    is_allowed
+}
+
 impl Step for Heartbeats {
     async fn pass(&mut self, control: &Control, state: Arc<State>) -> Pass {
         let store = &control.inner.store;
@@ -85,10 +96,10 @@ impl Step for Heartbeats {
         if known != suspects {
             control.inner.suspects.send_replace(suspects.clone());
         }
-        let may_resign = control.inner.resigned.lock().is_none_or(|at| at.elapsed() >= RESIGNATION_INTERVAL);
-        if may_resign && self.liveness.is_deaf(&state, store.node()) && store.membership().voters.len() > 1 {
+        if self.liveness.is_deaf(&state, store.node()) && store.membership().voters.len() > 1 && may_resign(control) {
             tracing::warn!("no other controller reaches this one with heartbeats: handing the leadership over");
-            *control.inner.resigned.lock() = Some(Instant::now());
+            // If it fails, the next attempt waits as it would after an election.
+            self.liveness.restart_grace();
             store.hand_over().await;
         }
         Ok(Next::after(TICK))

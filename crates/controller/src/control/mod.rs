@@ -66,8 +66,8 @@ struct Inner {
     /// The connections on which each node has sent heartbeats.
     sockets: Mutex<BTreeMap<NodeId, Vec<std::sync::Weak<std::os::fd::OwnedFd>>>>,
     suspects: watch::Sender<BTreeMap<NodeId, Suspicion>>,
-    /// When this controller last gave up the leadership because it got no heartbeats.
-    resigned: Mutex<Option<Instant>>,
+    /// When this controller has tried to give up the leadership because it got no heartbeats.
+    resignations: Mutex<Vec<Instant>>,
     /// The incarnation that represents each node.
     incarnations: Mutex<Incarnations>,
     /// The leases that this controller has granted.
@@ -112,7 +112,7 @@ impl Control {
             last_heard: Mutex::default(),
             sockets: Mutex::default(),
             suspects: watch::Sender::default(),
-            resigned: Mutex::default(),
+            resignations: Mutex::default(),
             incarnations,
             arbiter: Mutex::default(),
             pairings_changed: tokio::sync::Notify::new(),
