@@ -71,7 +71,9 @@ impl World {
         let was_lost = |node: NodeId| {
             !self.state.is_up(node) || self.state.nodes.get(&node).is_some_and(|node| node.readiness_since >= last.time)
         };
-        if !was_lost(last.node) && !self.holder(&last).is_some_and(was_lost) {
+        // After a restore, a host that returns can run its replaced task until the host of the successor has reported.
+        let was_left = self.disks.unbound.left.iter().any(|left| left.id == last.id);
+        if !was_left && !was_lost(last.node) && !self.holder(&last).is_some_and(was_lost) {
             return Err(format!(
                 "t{} on {} starts without the rows of {place}, although no host was lost",
                 task.bits(),

@@ -127,7 +127,7 @@ fn no_operator_command_loses_a_row_of_a_sidecar() {
 #[test]
 fn no_operator_command_loses_a_row() {
     let play = |seed: u64| run_operator(Settings { seed, faults: seed % 2 == 1, traced: false });
-    let regressions = [21, 229, 335].into_iter().filter(|_| from_environment("SIMULATION_SEED").is_none());
+    let regressions = [21, 229, 335, 541].into_iter().filter(|_| from_environment("SIMULATION_SEED").is_none());
     let summaries =
         seeds(100).chain(regressions).map(|seed| play(seed).unwrap_or_else(|violation| panic!("\n{violation}")));
     let totals =
