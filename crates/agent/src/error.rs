@@ -42,6 +42,7 @@ pub(crate) fn volume_rejection(error: &VolumeDataError) -> Rejection {
         | VolumeDataError::Empty
         | VolumeDataError::NoSingleFile { .. }
         | VolumeDataError::NoDirectory { .. }
+        | VolumeDataError::TooLarge { .. }
         | VolumeDataError::Damaged
         | VolumeDataError::Unpack(_) => ErrorCode::Unprocessable,
         VolumeDataError::Pause(_)

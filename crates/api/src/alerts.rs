@@ -1,6 +1,6 @@
 //! The status of the cluster, and its alerts.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use stack_model::alert::{
@@ -107,6 +107,9 @@ pub struct ResourceReport {
     /// The sender's node id, checked against its certificate.
     pub node: NodeId,
     pub disk: Option<DiskUsage>,
+    /// The file systems of its synchronous volumes.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub volumes: BTreeMap<String, DiskUsage>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub memory: Option<MemoryUsage>,
     /// The nftables chain of another firewall that drops the traffic of containers.

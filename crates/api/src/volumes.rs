@@ -90,6 +90,9 @@ pub struct HostRestoreQuery {
     /// Keep the replaced data as another volume, and return its name.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub keep: bool,
+    /// For a synchronous volume: unpack into an image of at least this many bytes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub image_size: Option<u64>,
 }
 
 /// `DELETE /v1/host/volumes/{volume}`.

@@ -9,7 +9,7 @@ use stack_planner::State;
 use stack_planner::names::node_name;
 use stack_planner::volumes::{self, pairing, reconciliation, standby};
 
-use crate::standby::{Group, groups};
+use crate::standby::{Group, groups, sync_size};
 
 const TOO_FEW_CONTROLLERS: &str = "it needs three controllers";
 
@@ -59,6 +59,9 @@ pub fn successor(state: &State, group: &Group, time: Timestamp) -> Result<NodeId
     if state.nodes.get(&node).is_some_and(|node| node.availability != Availability::Active) {
         return Err(format!("its standby copy is on {host}, which accepts no tasks"));
     }
+    if let Some(name) = group.stranded_on(state, node) {
+        return Err(format!("that would discard the kept copy of {name} on {host}: save and remove that copy"));
+    }
     for name in &group.volumes {
         let found = standby::copies(state, name).find(|found| found.node == node && found.name == group.name);
         let found = found.ok_or_else(|| format!("{host} has no complete copy of {name}"))?;
@@ -68,6 +71,9 @@ pub fn successor(state: &State, group: &Group, time: Timestamp) -> Result<NodeId
             Some(max_loss) if age <= max_loss => {}
             Some(max_loss) => return Err(format!("its copy on {host} is older than `max_loss`, which is {max_loss}")),
             None if group.mirrored.contains(name) => return Err(format!("{host} may lack writes to {name}")),
+            None if sync_size(state, name).is_some() => {
+                return Err(format!("{name} is not converted to `mode: sync` yet: that happens when its task starts"));
+            }
             None => return Err(format!("{name} is not synchronous: give it `mode: sync`, or set `max_loss`")),
         }
     }
@@ -91,16 +97,26 @@ pub fn promotable(state: &State, group: &Group, time: Timestamp) -> Result<NodeI
     Ok(node)
 }
 
+fn check(state: &State, group: &Group, now: Timestamp) -> Result<NodeId, String> {
+    if state.is_up(group.source) { successor(state, group, now) } else { promotable(state, group, now) }
+}
+
 /// For each volume with `failover: auto`: why the loss of its host leads to no promotion.
 #[must_use]
 pub fn status(state: &State, now: Timestamp) -> BTreeMap<String, Option<String>> {
     let mut status = BTreeMap::new();
     for group in groups(state).into_iter().filter(|group| group.spec.auto_failover) {
-        let check = if state.is_up(group.source) { successor } else { promotable };
         let obstacle = check(state, &group, now).err();
         status.extend(group.volumes.into_iter().map(|name| (name, obstacle.clone())));
     }
     status
+}
+
+/// A volume that would fail over from a node, and its successor. The removal of the node would discard it instead.
+#[must_use]
+pub fn due_from(state: &State, node: NodeId, now: Timestamp) -> Option<(String, NodeId)> {
+    let mut own = groups(state).into_iter().filter(|group| group.spec.auto_failover && group.source == node);
+    own.find_map(|group| check(state, &group, now).ok().map(|successor| (group.name, successor)))
 }
 
 /// What a version of a stack asks of standby copies, and the cluster cannot give.

@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use stack_model::{NodeId, ServiceKey, Slot, StackName};
 use stack_planner::volumes::copies::{deployed_users, irreplaceable, names};
 use stack_planner::volumes::{VolumeKind, host_paths};
-use stack_planner::volumes::{inventory, is_host_path, is_shipped, spec, templates, versions};
+use stack_planner::volumes::{inventory, is_alone, is_host_path, is_shipped, location, spec, templates, versions};
 use stack_planner::{Service, State};
 
 /// The volumes that the removal of a node would lose data of.
@@ -63,4 +63,18 @@ pub fn left_path<'a>(state: &State, service: &'a Service, slot: Slot, node: Node
         let previous = volume.node_of_replica(replica).filter(|previous| state.nodes.contains_key(previous))?;
         (previous != node).then_some((path, previous))
     })
+}
+
+/// The node on which the services of a volume run, or last ran.
+#[must_use]
+pub fn node_of_users(state: &State, name: &str) -> Option<NodeId> {
+    deployed_users(state, name).into_iter().filter(|(_, service, _)| is_alone(service)).find_map(
+        |(key, service, slot)| {
+            let last = || state.tasks_in(key, slot).max_by_key(|task| task.revision).map(|task| task.node);
+            location::bound(state, key, service, slot)
+                .map(|anchor| anchor.node)
+                .or_else(last)
+                .filter(|node| state.is_up(*node))
+        },
+    )
 }

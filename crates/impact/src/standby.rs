@@ -9,10 +9,10 @@ use stack_model::spec::{StandbySpec, VolumeSpec};
 use stack_model::{Availability, Digest, Milliseconds, Node, NodeId, Readiness, Slot, Timestamp};
 use stack_planner::matches_constraints;
 use stack_planner::names::node_name;
-use stack_planner::state::{RETURN, Service, State};
+use stack_planner::state::{RETURN, Service, Stack, State};
 use stack_planner::volumes::protection::{Declared, declared};
 use stack_planner::volumes::standby::{copies, homes, only_node};
-use stack_planner::volumes::{self, inventory, pairing};
+use stack_planner::volumes::{self, CopyState, KeptReason, VolumeCopy, inventory, pairing};
 
 /// A copy is overdue when it is this much older than three intervals.
 const GRACE: Milliseconds = Milliseconds::from_seconds(60);
@@ -38,16 +38,44 @@ fn is_copied(volume: &VolumeSpec) -> bool {
 
 /// The volumes with `x-stack-standby` that have a record.
 fn wanted(state: &State) -> BTreeMap<&str, StandbySpec> {
-    let mut desired = BTreeMap::new();
-    for (key, service) in state.services.iter() {
+    let (mut desired, mut unconverted) = (BTreeMap::new(), BTreeMap::new());
+    for (key, service) in state.services.iter().filter(|(_, service)| !service.removing) {
         let Some(stack) = state.stacks.get(&key.stack) else { continue };
-        for Declared { mounted, settings } in declared(stack, service).filter(|volume| is_copied(volume.mounted)) {
-            let Some(spec) = settings.standby else { continue };
-            let recorded = inventory::of_volume(&state.volumes, mounted).filter(|_| !service.removing);
-            desired.extend(recorded.map(|(name, _)| (name.as_str(), spec)));
+        for volume in declared(stack, service).filter(|volume| is_copied(volume.mounted)) {
+            let Some(spec) = volume.settings.standby else { continue };
+            for (name, _) in inventory::of_volume(&state.volumes, volume.mounted) {
+                desired.insert(name.as_str(), spec);
+                let interim = until_converted(stack, volume, spec).filter(|_| !is_image(state, name));
+                unconverted.extend(interim.map(|spec| (name.as_str(), spec)));
+            }
         }
     }
+    desired.append(&mut unconverted);
     desired
+}
+
+fn is_image(state: &State, name: &str) -> bool {
+    only_node(state, name).and_then(|node| inventory::reported(state, name, node)).is_some_and(|copy| copy.is_image)
+}
+
+/// A conversion to `mode: sync` can take long, or fail. While the stable version has a directory, its rounds and `max_loss` remain.
+fn until_converted(stack: &Stack, volume: Declared<'_>, spec: StandbySpec) -> Option<StandbySpec> {
+    let size = |volume: &VolumeSpec| volume.standby?.sync_size;
+    spec.sync_size.filter(|_| size(volume.mounted).is_none())?;
+    let mut versions = stack.versions.iter().rev().filter_map(|version| version.spec.as_ref()?.volumes.get(volume.key));
+    let earlier = versions.find(|earlier| size(earlier).is_none())?.standby?;
+    Some(StandbySpec { every: spec.every.min(earlier.every), max_loss: spec.max_loss.or(earlier.max_loss), ..spec })
+}
+
+/// The `size` that the stack files give to a volume with `mode: sync`.
+#[must_use]
+pub fn sync_size(state: &State, name: &str) -> Option<u64> {
+    let sizes = volumes::services(state, name).filter_map(|(key, service, slot)| {
+        let all = declared(state.stacks.get(&key.stack)?, service);
+        let mut own = all.filter(|volume| volume.mounted.name_for(slot).as_deref() == Some(name));
+        own.find_map(|volume| volume.settings.standby?.sync_size)
+    });
+    sizes.max()
 }
 
 /// The volumes of a slot that belong into its standby copy.
@@ -87,8 +115,7 @@ pub fn groups(state: &State) -> Vec<Group> {
         let name = volumes.first().cloned().unwrap_or_default();
         let empty = Group { name: name.clone(), volumes: BTreeSet::new(), mirrored: BTreeSet::new(), source, spec };
         let group = groups.entry(name).or_insert(empty);
-        let is_image = |name: &&String| inventory::reported(state, name, source).is_some_and(|copy| copy.is_image);
-        group.mirrored.extend(volumes.iter().filter(is_image).cloned());
+        group.mirrored.extend(volumes.iter().filter(|name| is_image(state, name)).cloned());
         group.volumes.extend(volumes);
         group.spec.every = group.spec.every.min(spec.every);
         group.spec.max_pause = group.spec.max_pause.min(spec.max_pause);
@@ -103,6 +130,16 @@ const fn knows_standbys(node: &Node) -> bool {
 }
 
 impl Group {
+    /// A volume of which a node has data that its service has left there. A promotion would take its name and its protection.
+    #[must_use]
+    pub fn stranded_on(&self, state: &State, node: NodeId) -> Option<&String> {
+        let is_stranded = |copy: &VolumeCopy| copy.node == node && copy.state == CopyState::Kept(KeptReason::Stranded);
+        self.volumes.iter().find(|name| {
+            inventory::reported(state, name, node).is_some_and(|copy| !copy.empty)
+                && volumes::copies::of(state, name).iter().any(is_stranded)
+        })
+    }
+
     /// The copy that a node has reported.
     #[must_use]
     pub fn copy_on<'a>(&self, state: &'a State, node: NodeId) -> Option<&'a StandbyCopy> {
@@ -149,7 +186,8 @@ impl Group {
         // The hash spreads the groups over the hosts, and is stable while a first round starts.
         let rank = |node: &&Node| {
             let taken_at = self.copy_on(state, node.id).map(|copy| copy.taken_at);
-            (taken_at, Digest::of(format!("{} {}", self.name, node.id).as_bytes()))
+            let can_take_over = !self.spec.auto_failover || self.stranded_on(state, node.id).is_none();
+            (can_take_over, taken_at, Digest::of(format!("{} {}", self.name, node.id).as_bytes()))
         };
         let mut usable: Vec<&Node> = state.nodes.values().filter(is_usable).collect();
         usable.sort_by_cached_key(rank);

@@ -19,6 +19,8 @@ use crate::{Decision, Now};
 
 /// A host that shuts down tries the move of its volumes once.
 const MOVE_RETRY: Milliseconds = Milliseconds::from_seconds(120);
+/// A renewal with unchanged statuses wakes nothing.
+const RENEWAL_POLL_INTERVAL: Milliseconds = Milliseconds(100);
 /// Targets also depend on time.
 const MAX_IDLE: Milliseconds = Milliseconds::from_seconds(10);
 
@@ -123,6 +125,9 @@ impl Arbiter {
         self.statuses.retain(|node, _| state.nodes.contains_key(node));
         for pairing in paired.values() {
             self.expiry(pairing, now.monotonic);
+            if state.is_up(pairing.terms.holder) && self.may_have_lost_both(state, pairing, now) {
+                wait = wait.min(RENEWAL_POLL_INTERVAL);
+            }
         }
         // A failover waits for nothing else.
         for (group, _) in groups.iter().filter(|(group, _)| !state.is_up(group.source)) {
@@ -145,13 +150,19 @@ impl Arbiter {
     }
 
     fn fail_over(&mut self, state: &State, group: &Group, now: Now) -> Decision {
-        let Some((_, leases)) = leases(state, group).filter(|_| group.spec.auto_failover) else {
+        let Some((standby, leases)) = leases(state, group).filter(|_| group.spec.auto_failover) else {
             return Decision::Wait(None);
         };
         let expiry = leases.values().map(|pairing| self.expiry(pairing, now.monotonic)).max().unwrap_or(now.monotonic);
         let remaining = expiry.since(now.monotonic);
+        // A host whose daemon hangs is down only long after its containers froze. That time has no writes to lose.
+        let ungranted = leases.iter().map(|(name, pairing)| {
+            self.status(standby, name, pairing).map_or(Milliseconds(0), |status| status.ungranted_for)
+        });
+        let fenced_for = ungranted.fold(now.monotonic.since(expiry), Milliseconds::min);
+        let last_write = Timestamp((now.cluster + remaining).0.saturating_sub(fenced_for.0));
         // Without a promotion in sight, the standby host goes on granting.
-        let Ok(node) = promotable(state, group, now.cluster + remaining) else { return Decision::Wait(None) };
+        let Ok(node) = promotable(state, group, last_write) else { return Decision::Wait(None) };
         if remaining > with_margin(LEASE) {
             return Decision::Wait(Some(Milliseconds(remaining.0 - with_margin(LEASE).0)));
         }
@@ -172,6 +183,14 @@ impl Arbiter {
         Decision::Propose(Box::new(Command::ChangeVolume { name: group.name.clone(), change }))
     }
 
+    /// Hosts that fail together are not declared down together. The pairing must then stay, so that either can continue when it returns.
+    fn may_have_lost_both(&self, state: &State, pairing: &Pairing, now: Now) -> bool {
+        let standby = state.nodes.get(&pairing.terms.standby).filter(|node| !state.is_up(node.id));
+        let Some(standby) = standby.filter(|_| pairing.stage == PairingStage::Confirmed) else { return false };
+        let silence = self.last_grants.get(&pairing.terms.holder).map(|last| now.monotonic.since(*last));
+        silence.is_none_or(|silence| silence >= now.cluster.since(standby.readiness_since))
+    }
+
     /// The next change for a volume whose host is up.
     fn maintain(
         &self,
@@ -189,6 +208,9 @@ impl Arbiter {
             };
             (volume.standby_problem != problem).then_some(command)
         };
+        if present.is_some_and(|pairing| self.may_have_lost_both(state, pairing, now)) {
+            return None;
+        }
         let Some(terms) = desired(state, group, target, name).filter(|_| volume.promotion().is_none()) else {
             return present.map(|_| pair(name, present, PairingChange::End));
         };

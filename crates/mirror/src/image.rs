@@ -146,7 +146,7 @@ impl Image {
 
     /// A mount flushes, so it would hang while the mirror is in [`Mode::Waiting`].
     pub fn mount(&self, Device(device): Device) -> io::Result<()> {
-        let point = self.directory.join(MOUNT_POINT);
+        let point = self.mount_point();
         mount(Some(&device.path), &point, Some("ext4"), MsFlags::empty(), None::<&str>)?;
         // The image may come from another host, and a symlink would let a container escape the volume.
         if !point.join(FILES).symlink_metadata().is_ok_and(|found| found.is_dir()) {
@@ -157,9 +157,14 @@ impl Image {
     }
 
     #[must_use]
+    pub fn mount_point(&self) -> PathBuf {
+        self.directory.join(MOUNT_POINT)
+    }
+
+    #[must_use]
     pub fn is_mounted(&self) -> bool {
         let device = |path: &Path| path.metadata().map(|found| found.dev());
-        match (device(&self.directory.join(MOUNT_POINT)), device(&self.directory)) {
+        match (device(&self.mount_point()), device(&self.directory)) {
             (Ok(inner), Ok(outer)) => inner != outer,
             // A file system that has shut down after an error.
             (Err(error), _) => error.raw_os_error() == Some(libc::EIO),
@@ -198,7 +203,7 @@ impl Image {
 
     /// Flushes all files.
     pub fn sync(&self) -> io::Result<()> {
-        Ok(nix::unistd::syncfs(File::open(self.directory.join(MOUNT_POINT).join(FILES))?)?)
+        Ok(nix::unistd::syncfs(File::open(self.mount_point().join(FILES))?)?)
     }
 
     /// Unmounts it and ends its mirror. If flushes are waiting for the replica, the effect is that of a power cut.
@@ -209,7 +214,7 @@ impl Image {
             disk::stop_server(&self.directory, Duration::ZERO)?;
         }
         while self.is_mounted() {
-            umount2(&self.directory.join(MOUNT_POINT), MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW)?;
+            umount2(&self.mount_point(), MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW)?;
         }
         disk::stop_server(&self.directory, EXIT_GRACE)
     }

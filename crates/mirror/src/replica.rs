@@ -109,6 +109,11 @@ impl Replica {
             if started.elapsed() >= MAX_SILENCE {
                 return Err(io::Error::new(io::ErrorKind::TimedOut, "the primary is silent"));
             }
+            // Later writes would lengthen it again, and leave holes. The next connection sends everything.
+            if disk.file.metadata()?.len() < disk.size {
+                self.save(&Record::default())?;
+                return Err(invalid("another program has truncated the image"));
+            }
             while let Some(mut batch) = receiver.next_batch()? {
                 while let Some(message) = Message::take(&mut batch)? {
                     match message {

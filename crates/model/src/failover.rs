@@ -107,6 +107,8 @@ pub struct PairingStatus {
     pub problem: Option<String>,
     /// From the standby host: it has stored the revocation, and its last grant has expired.
     pub has_expired: bool,
+    /// From the standby host: the time since its last grant has surely ended.
+    pub ungranted_for: Milliseconds,
 }
 
 /// An automatic promotion.

@@ -78,6 +78,9 @@ pub struct Receiver {
 #[serde(default)]
 pub struct Observations {
     pub full_disks: BTreeMap<NodeId, DiskUsage>,
+    /// Synchronous volumes, which have a size of their own.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub full_volumes: BTreeMap<String, DiskUsage>,
     /// The OOM killer has recently killed one of their processes, which need not have ended the container.
     pub oom_kills: BTreeSet<TaskId>,
     /// Their nodes are up, but they do not respond to Raft.

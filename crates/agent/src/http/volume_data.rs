@@ -21,7 +21,6 @@ use crate::error::{code_of, volume_rejection};
 use crate::images::sharing::Sharing;
 use crate::other_hosts::Asker;
 use crate::volumes::failover::Failover;
-use crate::volumes::standby::reshape::Reshaper;
 
 pub(crate) fn tar(stream: stack_engine::copying::ArchiveStream) -> Response {
     let mut response = Response::new(Body::from_stream(stream));
@@ -51,16 +50,19 @@ pub(crate) async fn restore(
     Query(query): Query<HostRestoreQuery>,
     body: Body,
 ) -> Result<Json<Option<String>>, Rejection> {
-    let origin = Origin::Backup { keep: query.keep };
     let labels = serde_json::from_str(&query.labels).map_err(|error| Rejection::of(ErrorCode::BadRequest, &error))?;
-    let image_size = engine.volumes().image(&name).and_then(|image| image.size().ok());
+    let present_size = engine.volumes().image(&name).and_then(|image| image.size().ok());
+    let image_size = query.image_size.map(|size| size.max(present_size.unwrap_or(0)));
+    let origin = Origin::Backup { keep: query.keep, image_size };
     let restored =
         engine.volume_data().restore_volume(&name, labels, (query.generation, origin), &mut reader(body)).await;
+    failover.note_new_image();
     let restored = restored.map_err(|error| volume_rejection(&error))?;
-    if let Some(size) = image_size {
-        Reshaper::new(engine, failover).mirror_again(&name, size).await.map_err(|failure| {
+    // As for a flush: the replica has the new data, or the cluster knows that it has not.
+    if present_size.is_some() {
+        failover.until_usable(std::slice::from_ref(&name)).await.map_err(|failure| {
             let message =
-                format!("the archive has replaced the data, but the volume is not synchronous: {}", failure.message);
+                format!("the archive has replaced the data, but a failover may undo that: {}", failure.message);
             Rejection::new(ErrorCode::Unprocessable, message)
         })?;
     }

@@ -1,7 +1,10 @@
 //! How full the host's disk is.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use stack_engine::volume::Volumes;
+use stack_mirror::Image;
 use stack_model::alert::DiskUsage;
 
 /// The large parts of the state directory, which may be mounted from other disks.
@@ -39,4 +42,14 @@ pub(crate) async fn measure_own(state_directory: PathBuf) -> Option<DiskUsage> {
 
 pub(super) async fn measure(state_directory: PathBuf) -> Option<DiskUsage> {
     stack_spawn::spawn_blocking(move || fullest(&state_directory)).await.ok()?
+}
+
+/// The file systems of the synchronous volumes. `statvfs` of ext4 does no I/O, so a stalled mirror does not block it.
+pub(super) async fn measure_images(volumes: Volumes) -> BTreeMap<String, DiskUsage> {
+    let of_volume = move |volumes: &Volumes, name: String| {
+        let image = volumes.image(&name).filter(Image::is_mounted)?;
+        Some((name, usage_of(&image.mount_point())?))
+    };
+    let measure = move || volumes.image_names().into_iter().filter_map(|name| of_volume(&volumes, name)).collect();
+    stack_spawn::spawn_blocking(measure).await.unwrap_or_default()
 }

@@ -207,6 +207,7 @@ impl Usage {
         ingress.until_known().await;
         loop {
             let disk = disk::measure(self.state_directory.clone()).await;
+            let volumes = disk::measure_images(self.engine.volumes().clone()).await;
             let blocking_chain = firewalls.as_ref().and_then(|firewalls| firewalls.blocking_chain().ok()?);
             let oom_kills = self.known().oom_kills.keys().copied().collect();
             let failing_services = std::mem::take(&mut self.known().failing_services).into_iter().collect();
@@ -220,6 +221,7 @@ impl Usage {
                 problems,
                 node,
                 disk,
+                volumes,
                 memory: memory(),
                 blocking_chain,
                 broken_paths,

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use stack_impact::former_standbys::{FormerStandby, former_standbys};
+use stack_impact::host_volumes::node_of_users;
 use stack_impact::{backups, restored};
 use stack_model::alert::{AlertKind, DATA_KEY};
 use stack_model::{NodeId, Phase, ServiceKey, StackName, Task};
@@ -11,7 +12,7 @@ use stack_planner::names::node_name;
 use stack_planner::volumes::copies::{self, Stranded};
 use stack_planner::volumes::departures::{self, Detached};
 use stack_planner::volumes::losses::{self, Loss};
-use stack_planner::volumes::{self, Volume, groups, inventory, is_host_path, location, unverified};
+use stack_planner::volumes::{self, Volume, groups, inventory, is_host_path, unverified};
 
 use super::Finding;
 use super::gaps::{Gap, gaps};
@@ -211,7 +212,7 @@ fn stranded(state: &State, Stranded { name, nodes, service }: &Stranded<'_>, lef
                 stacks.iter().map(|stack| format!("stack {verb} {stack}")).collect::<Vec<_>>().join(" && ")
             });
             // Without `--node`, the restore of a stopped service could mean the stranded copy.
-            let node = copies::current_nodes(state, present).pop_first().or_else(|| location::of_users(state, present));
+            let node = copies::current_nodes(state, present).pop_first().or_else(|| node_of_users(state, present));
             // A restore on a host that is down would fail, and leave the stacks stopped.
             let node = node.map(|node| original.copied().filter(|_| !state.is_up(node)).unwrap_or(node));
             let node = node.map(|node| format!(" --node {}", node_name(state, node))).unwrap_or_default();

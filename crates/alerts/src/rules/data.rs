@@ -1,4 +1,4 @@
-//! Pure. Backups and standby copies that are not up to date.
+//! Pure. Backups and standby copies that are not up to date, and synchronous volumes that are full.
 
 use stack_impact::backup_schedules;
 use stack_impact::backups;
@@ -11,7 +11,7 @@ use stack_planner::names::node_name;
 use stack_planner::volumes::moves::LastBackup;
 use stack_planner::volumes::{inventory, standby};
 
-use super::hosts::lost_key;
+use super::hosts::{CRITICAL_DISK_PERCENT, lost_key};
 use super::{Finding, host_key};
 
 pub(super) fn find(state: &State, now: Timestamp) -> Vec<Finding> {
@@ -75,6 +75,16 @@ pub(super) fn find(state: &State, now: Timestamp) -> Vec<Finding> {
         let targets = standby::copies(state, &name).filter_map(|copy| lost_key(state, copy.node));
         let finding = of_volume("standby", AlertKind::StandbyOverdue, &name, summary, hint);
         findings.push(finding.details([problem, copy]).caused_by(targets));
+    }
+    for (name, usage) in &state.alerts.observations.full_volumes {
+        let summary = format!("volume {name} is {} % full", usage.percent);
+        let hint = "raise the `size` in its `x-stack-standby`, and deploy".to_owned();
+        let detail = match usage.of_inodes {
+            true => format!("it has used {} % of its inodes", usage.percent),
+            false => format!("it has {} MiB left", usage.free_bytes >> 20),
+        };
+        let finding = of_volume("volume-full", AlertKind::DiskFull, name, summary, hint);
+        findings.push(finding.critical_if(usage.percent >= CRITICAL_DISK_PERCENT).details([detail]));
     }
     findings
 }

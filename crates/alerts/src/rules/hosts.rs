@@ -18,7 +18,7 @@ pub const STEP_HINT: &str =
 const NO_HEARTBEATS: &str = "the leader gets no heartbeats";
 const LAST_CHOICE: &str = "it gets a new task only if no other host fits, or for its data";
 /// From here on, a full disk is critical.
-const CRITICAL_DISK_PERCENT: u8 = 98;
+pub(super) const CRITICAL_DISK_PERCENT: u8 = 98;
 
 pub(super) fn find(state: &State) -> Vec<Finding> {
     let risk = quorum_risk(state);
@@ -182,7 +182,8 @@ fn proxy(node: &Node, problem: &str) -> Finding {
 /// What every user may see of a problem of a node. `None` for other problems, and for failed steps, whose errors may name any stack.
 #[must_use]
 pub fn public_part(problem: &Problem) -> Option<Problem> {
-    let is_of_node = matches!(problem.kind, AlertKind::HostDown | AlertKind::QuorumAtRisk | AlertKind::DiskFull)
+    let is_of_node = matches!(problem.kind, AlertKind::HostDown | AlertKind::QuorumAtRisk)
+        || problem.key == disk_key(&problem.subject)
         || problem.key.starts_with(MEMORY_KEY);
     let mut public = (is_of_node && !problem.key.starts_with(STEP_KEY)).then(|| problem.clone())?;
     if problem.key == host_key(&problem.subject) {

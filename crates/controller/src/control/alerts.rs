@@ -9,10 +9,12 @@ use stack_alerts::message::Message;
 use stack_alerts::{Evaluator, Retry, Sender, rules};
 use stack_api::alerts::ResourceReport;
 use stack_faults::Backoff;
+use stack_impact::standby::sync_size;
 use stack_model::alert::{AlertReceiver, DiskUsage, HostProblem, Suspicion};
 use stack_model::node::{PROTOCOL_0_3, PROTOCOL_0_4};
 use stack_model::{NodeId, TaskId};
 use stack_planner::alerts::{AlertChange, Observations};
+use stack_planner::volumes::{inventory, standby};
 use stack_planner::{Command, State};
 use tokio::sync::watch;
 
@@ -40,18 +42,36 @@ const MESSAGE_INTERVAL: Duration = Duration::from_secs(2);
 const MAX_DELIVERY_BACKOFF: Duration = Duration::from_secs(300);
 
 /// Pure. A new leader keeps what the state has until a host reports. Only a new percentage is worth a log entry.
+fn if_full(state: &State, known: Option<&DiskUsage>, reported: Option<&DiskUsage>) -> Option<DiskUsage> {
+    let is_new = |disk: &&DiskUsage| {
+        known.is_none_or(|known| (known.percent, known.is_full()) != (disk.percent, disk.is_full()))
+    };
+    let disk = reported.filter(is_new).or(known)?;
+    let margin = if known.is_some() { DISK_HYSTERESIS_PERCENT } else { 0 };
+    (disk.percent.saturating_add(margin) >= state.alerts.settings.disk_percent || disk.is_full()).then(|| disk.clone())
+}
+
+/// Pure.
 fn full_disks(state: &State, reported: &BTreeMap<NodeId, ResourceReport>) -> BTreeMap<NodeId, DiskUsage> {
-    let (known, threshold) = (&state.alerts.observations.full_disks, state.alerts.settings.disk_percent);
-    let disks = state.nodes.keys().filter_map(|node| {
-        let known = known.get(node);
+    let of_node = |node: &NodeId| {
         let disk = reported.get(node).and_then(|report| report.disk.as_ref());
-        let disk = disk
-            .filter(|disk| known.is_none_or(|known| (known.percent, known.is_full()) != (disk.percent, disk.is_full())))
-            .or(known)?;
-        let margin = if known.is_some() { DISK_HYSTERESIS_PERCENT } else { 0 };
-        (disk.percent.saturating_add(margin) >= threshold || disk.is_full()).then(|| (*node, disk.clone()))
-    });
-    disks.collect()
+        Some((*node, if_full(state, state.alerts.observations.full_disks.get(node), disk)?))
+    };
+    state.nodes.keys().filter_map(of_node).collect()
+}
+
+/// Pure. A node speaks only for the volumes whose current data it has.
+fn full_volumes(state: &State, reported: &BTreeMap<NodeId, ResourceReport>) -> BTreeMap<String, DiskUsage> {
+    let known = &state.alerts.observations.full_volumes;
+    let names = reported.values().flat_map(|report| report.volumes.keys()).chain(known.keys());
+    let of_volume = |name: &String| {
+        let node = standby::source(state, name)?;
+        inventory::reported(state, name, node).filter(|copy| copy.is_image)?;
+        let usage = reported.get(&node).and_then(|report| report.volumes.get(name));
+        let usage = if_full(state, known.get(name), usage).filter(|_| sync_size(state, name).is_some())?;
+        Some((name.clone(), usage))
+    };
+    names.filter(|_| state.controllers_support(PROTOCOL_0_4)).filter_map(of_volume).collect()
 }
 
 /// Pure. As [`full_disks`]. Controllers of 0.3 cannot store the result.
@@ -172,6 +192,7 @@ impl Evaluation {
             broken_paths: rules::broken_paths(state, control.inner.store.time(), paths, has_heartbeats),
             port_conflicts: rules::port_conflicts(state, |node| Some(&reported.get(node)?.port_conflicts)),
             full_disks: full_disks(state, &reported),
+            full_volumes: full_volumes(state, &reported),
             low_memory: low_memory(state, &reported),
             blocking_chains: texts(state, &reported, &known.blocking_chains, |one| one.blocking_chain.as_ref()),
             proxy_problems: texts(state, &reported, &known.proxy_problems, |one| one.proxy_problem.as_ref()),

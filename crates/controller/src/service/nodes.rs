@@ -16,6 +16,7 @@ use stack_impact::drain_progress::{self, Stage, Unfinished};
 use stack_impact::removal::Loss;
 use stack_model::node::PROTOCOL_0_2;
 use stack_model::{Node, NodeId, Readiness};
+use stack_planner::names::node_name;
 use stack_planner::{Applied, Command};
 use stack_store::membership::survives_removal;
 use stack_store::raft::types::RaftId;
@@ -27,6 +28,9 @@ use super::{Context, Failure, views};
 
 /// The timeout for notifying a removed host.
 const NOTIFY_TIMEOUT: Duration = Duration::from_secs(5);
+/// A removal waits this long for a failover. The CLI waits 15 s for the response.
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(9);
+const FAILOVER_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 fn leader(context: &Context) -> Option<NodeId> {
     context.store.leader().map(|leader| leader.node)
@@ -122,6 +126,7 @@ pub async fn leave(context: &Context, body: LeavingRequest) -> Result<RemovedNod
 }
 
 async fn remove_node(context: &Context, id: NodeId, force: bool) -> Result<RemovedNodeView, Failure> {
+    wait_for_failovers(context, id).await?;
     let state = context.store.state();
     let node = find_node(&state, &id.to_string())?;
     keep_quorum(context, &state, node)?;
@@ -144,6 +149,31 @@ async fn remove_node(context: &Context, id: NodeId, force: bool) -> Result<Remov
     let unverified_volumes = stack_planner::volumes::copies::unverified_on(&state, id).map(str::to_owned).collect();
     let Applied { revision, changed, .. } = context.propose(Command::RemoveNode { id, force }).await?;
     Ok(RemovedNodeView { revision, changed, lost_volumes, unverified_volumes, left_volumes, lost_images })
+}
+
+/// Also with `--force`: a script that removes a dead host at once must not turn a failover into an empty volume.
+async fn wait_for_failovers(context: &Context, id: NodeId) -> Result<(), Failure> {
+    let deadline = tokio::time::Instant::now() + FAILOVER_TIMEOUT;
+    loop {
+        let state = context.store.state();
+        let Some((volume, to)) = stack_impact::failover::due_from(&state, id, context.store.time()) else {
+            return Ok(());
+        };
+        let is_silent = !state.is_up(id) || state.alerts.observations.suspects.contains_key(&id);
+        if !is_silent || tokio::time::Instant::now() >= deadline {
+            let (from, to) = (node_name(&state, id), node_name(&state, to));
+            let message =
+                format!("`{from}` has volume {volume}, which would be discarded instead of failing over to {to}");
+            let hint = match state.is_up(id) {
+                true => {
+                    format!("run `stack volume failover {volume}` first; if the host is lost, wait for the failover")
+                }
+                false => format!("wait for the failover, or run `stack volume promote {volume}`"),
+            };
+            return Err(Failure::new(ErrorCode::Conflict, message).with_hint(hint));
+        }
+        tokio::time::sleep(FAILOVER_POLL_INTERVAL).await;
+    }
 }
 
 /// Rejects a removal that would lose data, and lists all that `--force` would discard.

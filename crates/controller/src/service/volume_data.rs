@@ -160,7 +160,10 @@ async fn replace_data(
     let labels =
         serde_json::to_string(&labels).map_err(|error| Failure::new(ErrorCode::Internal, error.to_string()))?;
     let keep = if node.description.protocol >= PROTOCOL_0_3 { "&keep=true" } else { "" };
-    let host_query = format!("generation={}&labels={}{keep}", state.revision, routes::encode(&labels));
+    let can_mirror = node.description.protocol >= PROTOCOL_0_4 && node.description.mirror_problem.is_none();
+    let size = stack_impact::standby::sync_size(&state, name).filter(|_| can_mirror);
+    let size = size.map(|size| format!("&image_size={size}")).unwrap_or_default();
+    let host_query = format!("generation={}&labels={}{keep}{size}", state.revision, routes::encode(&labels));
     let upload = Forwarded { query: Some(host_query), ..upload };
     let response = proxy::send(context, node, (routes::HOST_VOLUME_RESTORE, &[name]), upload).await?;
     // The data is replaced even if the rest of the response is lost.

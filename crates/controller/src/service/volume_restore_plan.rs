@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use stack_api::ErrorCode;
+use stack_impact::host_volumes::node_of_users;
 use stack_model::node::PROTOCOL_0_4;
 use stack_model::{Availability, Node, NodeId, ServiceKey, ServiceSpec, Slot, Task};
 use stack_planner::names::node_name;
@@ -312,7 +313,7 @@ fn target<'a>(state: &'a State, name: &str, node: Option<&str>) -> Result<&'a No
         (None, [node]) => *node,
         (None, []) if state.nodes.len() == 1 => state.nodes.values().next().ok_or_else(|| unknown(name))?,
         // A relative mount has no copy before its first write.
-        (None, []) => location::of_users(state, name).and_then(|node| state.nodes.get(&node)).ok_or_else(|| {
+        (None, []) => node_of_users(state, name).and_then(|node| state.nodes.get(&node)).ok_or_else(|| {
             Failure::new(ErrorCode::Conflict, format!("no host has volume `{name}`"))
                 .with_hint("`stack volume ls` has the full names. For a new volume, specify a host with `--node`")
         })?,

@@ -301,7 +301,8 @@ impl VolumeData<'_> {
         let abandoned = CancellationToken::new();
         let _caller = abandoned.clone().drop_guard();
         let work = move || {
-            let arrival = engine.volumes().receive(&volume, reader)?;
+            let image_size = if let Origin::Backup { image_size, .. } = origin { image_size } else { None };
+            let arrival = engine.volumes().receive(&volume, reader, image_size)?;
             // A standby round or a backup may be reading it. The leader repeats a move by itself.
             let deadline = Instant::now() + READERS_TIMEOUT;
             let _alone = loop {

@@ -5,12 +5,14 @@ use std::fs::{self, File};
 use std::io::{self, Read, Write};
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
 use nix::fcntl::{AT_FDCWD, RenameFlags, renameat2};
 use stack_faults::crash_point;
+use stack_mirror::{Image, PrivateMount};
 
+use super::image::ImageLock;
 use super::seal::{self, Seal, Sealing, Unsealing};
 use super::{NEW, RECORD, SHIPPED, SINGLE_FILE, Volume, VolumeError, Volumes};
 use crate::events::VolumeEvent;
@@ -78,6 +80,11 @@ pub enum VolumeDataError {
         "volume `{name}` is a directory, but the archive is that of a single mounted file; the volume is unchanged"
     )]
     NoDirectory { name: String },
+    #[error(
+        "the archive does not fit into the {} MiB of volume `{name}`: raise its `size`, and deploy; the volume is unchanged",
+        size >> 20
+    )]
+    TooLarge { name: String, size: u64 },
     #[error("the archive is corrupt: its content does not match its digest; the volume is unchanged")]
     Damaged,
     #[error("cannot unpack the archive; the volume is unchanged")]
@@ -95,11 +102,22 @@ pub enum VolumeDataError {
 
 /// A volume's new data, staged next to it. Removed on drop.
 pub(crate) struct StagedData {
+    /// Of the image in `directory`, so it is dropped first.
+    mount: Option<PrivateMount>,
     directory: tempfile::TempDir,
+    files: PathBuf,
     /// The archive includes the owner and mode of the root directory.
     describes_root: bool,
     /// The id of the archive's source volume, if it names one.
     source_id: Option<String>,
+}
+
+impl StagedData {
+    /// Completes its image, if it has one.
+    fn unmount(&mut self) -> io::Result<Option<Image>> {
+        self.mount.take().map(|mount| mount.finish(&self.files)).transpose()?;
+        Ok(Image::find(self.directory.path()))
+    }
 }
 
 /// The source of a volume's new data.
@@ -109,6 +127,8 @@ pub enum Origin {
     Backup {
         /// Keep the replaced data as another volume.
         keep: bool,
+        /// Unpack it into an image of this size.
+        image_size: Option<u64>,
     },
     /// The same volume on another host.
     Move,
@@ -212,20 +232,37 @@ impl Volumes {
     }
 
     /// Unpacks an archive next to the volumes, and returns once it is complete and synced.
-    pub(crate) fn receive(&self, name: &str, archive: impl Read + Send) -> Result<StagedData, VolumeDataError> {
-        let failed = |source| VolumeDataError::Disk { action: "create a directory", name: name.to_owned(), source };
-        let directory = tempfile::Builder::new().prefix(NEW).tempdir_in(&self.root).map_err(failed)?;
-        let data = directory.path().join("_data");
-        fs::create_dir(&data)
-            .and_then(|()| fs::set_permissions(&data, fs::Permissions::from_mode(0o755)))
-            .map_err(failed)?;
-        let (Unpacked { describes_root, .. }, source_id) = unpack(archive, &data)?;
-        if fs::symlink_metadata(data.join(SHIPPED)).is_ok_and(|record| record.is_file() && record.nlink() == 1) {
-            fs::rename(data.join(SHIPPED), directory.path().join(SHIPPED)).map_err(failed)?;
+    pub(crate) fn receive(
+        &self,
+        name: &str,
+        archive: impl Read + Send,
+        image_size: Option<u64>,
+    ) -> Result<StagedData, VolumeDataError> {
+        let failed = |action| move |source| VolumeDataError::Disk { action, name: name.to_owned(), source };
+        let directory = tempfile::Builder::new().prefix(NEW).tempdir_in(&self.root);
+        let directory = directory.map_err(failed("create a directory"))?;
+        let mount = image_size.map(|size| Image::create(directory.path(), size)?.mount_privately());
+        let mount = mount.transpose().map_err(failed("create an image"))?;
+        let files = mount.as_ref().map_or_else(|| directory.path().to_owned(), PrivateMount::root).join("_data");
+        fs::create_dir(&files)
+            .and_then(|()| fs::set_permissions(&files, fs::Permissions::from_mode(0o755)))
+            .map_err(failed("create a directory"))?;
+        let (Unpacked { describes_root, .. }, source_id) =
+            unpack(archive, &files).map_err(|error| match (error, image_size) {
+                (VolumeDataError::Unpack(error), Some(size)) if error.is_disk_full() => {
+                    VolumeDataError::TooLarge { name: name.to_owned(), size }
+                }
+                (error, _) => error,
+            })?;
+        // Only the volume of a relative mount has this record, and that has no image.
+        let has_record =
+            fs::symlink_metadata(files.join(SHIPPED)).is_ok_and(|record| record.is_file() && record.nlink() == 1);
+        if has_record && mount.is_none() {
+            fs::rename(files.join(SHIPPED), directory.path().join(SHIPPED)).map_err(failed("create a directory"))?;
         }
-        let sync = || Ok(nix::unistd::syncfs(File::open(&data)?)?);
-        sync().map_err(|source| VolumeDataError::Disk { action: "sync the data", name: name.to_owned(), source })?;
-        Ok(StagedData { directory, describes_root, source_id })
+        let sync = || Ok(nix::unistd::syncfs(File::open(&files)?)?);
+        sync().map_err(failed("sync the data"))?;
+        Ok(StagedData { mount, directory, files, describes_root, source_id })
     }
 
     pub(super) fn rename_durably(&self, from: &Path, to: &Path, flags: RenameFlags) -> io::Result<()> {
@@ -257,7 +294,7 @@ impl Volumes {
                 return Err(io::ErrorKind::NotADirectory.into());
             }
             if directory.join(SHIPPED).symlink_metadata().is_ok_and(|found| !found.is_file())
-                || stack_mirror::Image::find(directory).is_some()
+                || Image::find(directory).is_some()
             {
                 return Err(io::ErrorKind::InvalidData.into());
             }
@@ -311,7 +348,7 @@ impl Volumes {
     pub(crate) fn replace(
         &self,
         name: &str,
-        arrival: StagedData,
+        mut arrival: StagedData,
         labels: &BTreeMap<String, String>,
         generation: u64,
         origin: Origin,
@@ -319,30 +356,35 @@ impl Volumes {
         let failed =
             |source| VolumeDataError::Disk { action: "swap the data directories", name: name.to_owned(), source };
         let (directory, mut new) = (self.root.join(name), arrival.directory.path().to_owned());
-        let moved_id = arrival.source_id.filter(|_| origin == Origin::Move);
+        let moved_id = arrival.source_id.take().filter(|_| origin == Origin::Move);
         if !directory.exists() {
-            self.adopt(name, &new, labels, moved_id, generation)?;
+            match arrival.unmount().map_err(failed)? {
+                Some(image) => self.adopt_image(name, &image, labels, (moved_id, generation))?,
+                None => self.adopt(name, &new, labels, moved_id, generation)?,
+            }
             drop(arrival.directory.keep());
             return Ok(None);
         }
         let old = self.make(name, labels, &BTreeMap::new(), None)?;
         let is_single_file = |data: &Path| data.join(SINGLE_FILE).symlink_metadata().is_ok_and(|found| found.is_file());
-        if is_single_file(&old) && !is_single_file(&new.join("_data")) {
+        if is_single_file(&old) && !is_single_file(&arrival.files) {
             return Err(VolumeDataError::NoSingleFile { name: name.to_owned() });
         }
         let has_files = self.check_mounted(name).is_err() || fs::read_dir(&old).map_err(failed)?.next().is_some();
-        if origin != Origin::Move && has_files && !is_single_file(&old) && is_single_file(&new.join("_data")) {
+        if origin != Origin::Move && has_files && !is_single_file(&old) && is_single_file(&arrival.files) {
             return Err(VolumeDataError::NoDirectory { name: name.to_owned() });
         }
         let present = self.inspect(name)?;
-        let is_kept = origin == Origin::Backup { keep: true } && has_files;
+        let is_kept = matches!(origin, Origin::Backup { keep: true, .. }) && has_files;
         let kept = is_kept.then(|| format!("{name:.170}.replaced-{}", Volume::new(name, labels).created_at));
         let exchange = || -> io::Result<()> {
             if !arrival.describes_root {
-                let (new, old) = (new.join("_data"), fs::metadata(&old)?);
-                std::os::unix::fs::chown(&new, Some(old.uid()), Some(old.gid()))?;
-                fs::set_permissions(&new, old.permissions())?;
+                let old = fs::metadata(&old)?;
+                std::os::unix::fs::chown(&arrival.files, Some(old.uid()), Some(old.gid()))?;
+                fs::set_permissions(&arrival.files, old.permissions())?;
             }
+            // The agent must not mount it under the name of the replaced data.
+            let _new_lock = arrival.unmount()?.map(ImageLock::new).transpose()?;
             let used_at = fs::metadata(directory.join(RECORD))?.modified()?;
             Volume { generation, id: moved_id.or(present.id), ..present }.write(&new, used_at)?;
             if let Some(kept) = &kept {

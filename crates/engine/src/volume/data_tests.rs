@@ -15,8 +15,8 @@ fn archive(volumes: &Volumes, name: &str) -> Vec<u8> {
 }
 
 fn restore(volumes: &Volumes, name: &str, archive: &[u8]) -> Result<(), VolumeDataError> {
-    let arrival = volumes.receive(name, archive)?;
-    volumes.replace(name, arrival, &BTreeMap::new(), 7, Origin::Backup { keep: false }).map(drop)
+    let arrival = volumes.receive(name, archive, None)?;
+    volumes.replace(name, arrival, &BTreeMap::new(), 7, Origin::Backup { keep: false, image_size: None }).map(drop)
 }
 
 /// A volume with all file types and attributes that do not need root.
@@ -119,7 +119,7 @@ fn a_move_keeps_the_id_and_a_restore_does_not_copy_it() {
     fs::write(first.path().join("volumes/earlier").join(RECORD), serde_json::to_vec(&earlier).unwrap()).unwrap();
     for name in ["rows", "earlier"] {
         let (before, archive) = (id(&source, name), archive(&source, name));
-        let arrival = target.receive(name, archive.as_slice()).unwrap();
+        let arrival = target.receive(name, archive.as_slice(), None).unwrap();
         target.replace(name, arrival, &BTreeMap::new(), 7, Origin::Move).unwrap();
         restore(&source, name, &archive).unwrap();
         restore(&target, "copy", &archive).unwrap();

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use nix::fcntl::{Flock, FlockArg, RenameFlags};
@@ -14,7 +15,14 @@ use super::{RECORD, VolumeDataError, VolumeError, Volumes};
 /// Excludes all others who mount or unmount an image, or rename its directory.
 pub struct ImageLock {
     pub image: Image,
-    _lock: Flock<File>,
+    lock: Flock<File>,
+}
+
+impl ImageLock {
+    pub(super) fn new(image: Image) -> io::Result<Self> {
+        let lock = Flock::lock(File::open(image.directory())?, FlockArg::LockExclusive).map_err(|(_, errno)| errno)?;
+        Ok(Self { image, lock })
+    }
 }
 
 impl Volumes {
@@ -35,9 +43,15 @@ impl Volumes {
 
     /// `None` if the volume has no image, or no longer. Blocks.
     pub fn lock_image(&self, name: &str) -> io::Result<Option<ImageLock>> {
-        let Some(image) = self.image(name) else { return Ok(None) };
-        let lock = Flock::lock(File::open(image.directory())?, FlockArg::LockExclusive).map_err(|(_, errno)| errno)?;
-        Ok(self.image(name).map(|image| ImageLock { image, _lock: lock }))
+        // The directory may have been renamed or exchanged meanwhile.
+        while let Some(image) = self.image(name) {
+            let locked = ImageLock::new(image)?;
+            let inode = locked.lock.metadata()?.ino();
+            if fs::metadata(locked.image.directory()).is_ok_and(|found| found.ino() == inode) {
+                return Ok(Some(locked));
+            }
+        }
+        Ok(None)
     }
 
     /// Keep the result until the directory is renamed.

@@ -234,7 +234,12 @@ impl<'a, 'b> Lanes<'a, 'b> {
         if old.iter().any(|task| task.is_active()) {
             return !new.iter().any(|task| task.is_active() && task.status.ready);
         }
-        let has_successor = new.iter().any(|task| task.is_active() || task.revision > last.revision);
+        // It was rejected while the old task ran, so the data that a promotion brings is still that of the stable version.
+        let never_ran = |task: &Task| {
+            (task.status.phase, last.status.phase) == (Phase::Rejected, Phase::Lost) && task.ended_at < last.ended_at
+        };
+        let has_successor =
+            new.iter().any(|task| task.is_active() || (task.revision > last.revision && !never_ran(task)));
         (!has_successor || is_abandoned())
             && (self.is_frozen() || last.status.phase == Phase::Lost || self.only_stable_reaches_data(last.slot))
     }

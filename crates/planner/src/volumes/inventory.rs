@@ -15,7 +15,7 @@ use stack_model::{NodeId, Report, ServiceKey, Slot, Task, TaskId};
 
 use crate::state::{Service, State};
 use crate::volumes::claims::Chosen;
-use crate::volumes::{self, Volume, tracking};
+use crate::volumes::{self, SUPERSEDED, Volume, tracking};
 
 /// A volume as its node has reported it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -230,6 +230,9 @@ pub(super) fn store(state: &mut State, node: NodeId, inventory: &Inventory) {
     let mut copies = OrdMap::new();
     for (name, identity) in &inventory.volumes {
         let mut copy = ReportedCopy::new(state, (node, inventory), name, identity);
+        if !before.contains_key(name) {
+            recognise_superseded(state, name, node, &copy.identity);
+        }
         let volume = state.volumes.get(name);
         let is_left_by_move = !(is_of_target(state, name, node, identity) && state.controllers_support(PROTOCOL_0_4))
             && volume
@@ -255,6 +258,26 @@ pub(super) fn store(state: &mut State, node: NodeId, inventory: &Inventory) {
         state.standbys.remove(&node);
     } else {
         state.standbys.insert(node, inventory.standbys.clone());
+    }
+}
+
+/// A host that was removed and has joined again is a new node. What a promotion or a move replaced on its disk would otherwise look
+/// like data that its service has left behind, and users would be told to restore it.
+fn recognise_superseded(state: &mut State, name: &str, node: NodeId, found: &VolumeIdentity) {
+    let Some(volume) = state.volumes.get(name).filter(|volume| volume.copies().all(|copy| copy.node != node)) else {
+        return;
+    };
+    let is_ancestor_of = |home: &NodeId| {
+        let current = volume.expected(*home);
+        state.nodes.contains_key(home) && current.id.is_none_or(|id| found.id == Some(id))
+    };
+    let former = volume.marked(&SUPERSEDED).filter(|(former, generation)| {
+        !state.nodes.contains_key(former) && (1..=*generation).contains(&found.generation)
+    });
+    let former = former.min_by_key(|(_, generation)| *generation).filter(|_| volume.nodes().iter().any(is_ancestor_of));
+    if let Some(((former, generation), volume)) = former.zip(state.volumes.get_mut(name)) {
+        volume.unmark(former, &SUPERSEDED);
+        volume.mark(node, generation, SUPERSEDED);
     }
 }
 

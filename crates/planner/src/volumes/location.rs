@@ -356,17 +356,6 @@ pub(crate) fn during_update(state: &State, key: &ServiceKey, service: &Service, 
         .then_some(node)
 }
 
-/// The node on which the services of a volume run, or last ran.
-#[must_use]
-pub fn of_users(state: &State, name: &str) -> Option<NodeId> {
-    copies::deployed_users(state, name).into_iter().filter(|(_, service, _)| is_alone(service)).find_map(
-        |(key, service, slot)| {
-            let last = || state.tasks_in(key, slot).max_by_key(|task| task.revision).map(|task| task.node);
-            bound(state, key, service, slot).map(|anchor| anchor.node).or_else(last).filter(|node| state.is_up(*node))
-        },
-    )
-}
-
 /// The other named volumes that the users of a volume need, and that are not on this node.
 #[must_use]
 pub fn elsewhere(state: &State, name: &str, node: NodeId) -> BTreeSet<String> {

@@ -593,9 +593,16 @@ pub(crate) fn forget_node(state: &mut State, node: NodeId) {
         if was_moving {
             fail(state, &name, "the source or target host left the cluster");
         }
+        let may_rejoin = state.controllers_support(PROTOCOL_0_4);
         if let Some(home) = state.volumes.get_mut(&name) {
+            let left = home.marked(&CopyState::Outdated).chain(home.marked(&SUPERSEDED));
+            let left = left.filter(|(other, _)| *other == node).map(|(_, generation)| generation).max();
             home.unmark(node, &CopyState::Outdated);
             home.unmark(node, &SUPERSEDED);
+            // The disk still has that data. See `inventory::recognise_superseded`.
+            if let Some(generation) = left.filter(|_| may_rejoin) {
+                home.mark(node, generation, SUPERSEDED);
+            }
         }
     }
 }

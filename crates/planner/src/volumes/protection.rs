@@ -7,6 +7,7 @@ use crate::state::{Service, Stack};
 /// A volume of a service.
 #[derive(Debug, Clone, Copy)]
 pub struct Declared<'a> {
+    pub key: &'a str,
     /// From a task spec, with the full name.
     pub mounted: &'a VolumeSpec,
     /// From the stack file.
@@ -25,6 +26,6 @@ pub fn declared<'a>(stack: &'a Stack, service: &'a Service) -> impl Iterator<Ite
             super::templates::is_unresolved(&name)
                 || mounted.name_prefix().is_some_and(|prefix| prefix == name || prefix.strip_suffix('.') == Some(&name))
         };
-        Some(Declared { mounted, settings: settings.find(is_same)? })
+        Some(Declared { key, mounted, settings: settings.find(is_same)? })
     })
 }

@@ -11,8 +11,10 @@ use stack_model::inventory::{Inventory, ReplicaEpoch, StandbyCopy, VolumeIdentit
 use stack_model::spec::{StandbySpec, VolumeSpec};
 use stack_model::{Milliseconds, NodeId, Readiness, Report};
 use stack_planner::Command;
+use stack_planner::plan::volume_steps::{self, VolumeStep};
 use stack_planner::state::ControllerMember;
-use stack_planner::volumes::pairing;
+use stack_planner::volumes::moves::VolumeChange;
+use stack_planner::volumes::{copies, pairing};
 use stack_testkit::cluster::{Cluster, node};
 use stack_testkit::specs::service;
 
@@ -203,4 +205,98 @@ fn a_replica_that_has_stalled_is_promoted_only_after_it_has_caught_up() {
         pair.let_standby_expire();
         assert_eq!(pair.failover().is_some(), has_caught_up);
     }
+}
+
+#[test]
+fn a_former_holder_that_joins_again_sets_its_data_aside() {
+    for (id, is_superseded) in [("first", true), ("another", false)] {
+        let mut pair = Pair::new(None);
+        pair.lose_holder();
+        pair.promotes_after(5500);
+        let generation = pair.cluster.state.volumes[VOLUME].promotion().expect("a promotion").generation;
+        let change = VolumeChange::Promoted { generation };
+        pair.cluster.must(Command::ChangeVolume { name: VOLUME.to_owned(), change });
+        let inventory = |id: &str, generation| Inventory {
+            volumes: [(VOLUME.to_owned(), VolumeIdentity { id: Some(id.to_owned()), generation })].into(),
+            ..Inventory::default()
+        };
+        pair.report(node(pair.standby), inventory("first", generation));
+        pair.cluster.must(Command::RemoveNode { id: node(pair.holder), force: true });
+        pair.cluster.join(4, 1000, 1 << 30);
+        pair.report(node(4), inventory(id, 1));
+
+        let state = &pair.cluster.state;
+        let set_aside = (VOLUME.to_owned(), VolumeStep::SetAside { node: node(4), generation: generation - 1 });
+        assert_eq!(volume_steps::steps(state).contains(&set_aside), is_superseded);
+        assert_eq!(copies::stranded(state).next().is_none(), is_superseded);
+    }
+}
+
+#[test]
+fn the_time_in_which_a_writer_was_fenced_is_no_loss() {
+    // The standby host has granted until `seconds` before the end, although the leader has heard nothing.
+    for (seconds, is_promoted) in [(25, true), (5, false)] {
+        let mut pair = Pair::new(Some(20));
+        pair.run(31_000);
+        let ungranted_for = Milliseconds::from_seconds(seconds);
+        pair.renew(pair.standby, PairingStatus { ungranted_for, ..PairingStatus::default() });
+        pair.lose_holder();
+        pair.renew(pair.standby, PairingStatus { ungranted_for, has_expired: true, ..PairingStatus::default() });
+        assert_eq!(pair.failover().is_some(), is_promoted);
+    }
+}
+
+#[test]
+fn rounds_and_their_failover_remain_until_a_volume_is_converted() {
+    let mut pair = Pair::new(Some(20));
+    let standby = Some(StandbySpec {
+        auto_failover: true,
+        sync_size: Some(1 << 30),
+        ..StandbySpec::rounds(Milliseconds(60_000), Milliseconds(1000))
+    });
+    pair.cluster.deploy(with_volumes(service("db"), &["rows"], &VolumeSpec { standby, ..VolumeSpec::default() }));
+    pair.cluster.decide();
+    let (group, _) = targets(&pair.cluster.state, &FullDisks::default(), pair.cluster.now).remove(0);
+    assert_eq!((group.spec.every, pair.obstacle()), (Milliseconds(1000), None));
+    pair.lose_holder();
+    pair.promotes_after(5500);
+}
+
+#[test]
+fn a_pairing_ends_with_its_standby_host_only_if_the_holder_is_heard_afterwards() {
+    for max_loss in [None, Some(60)] {
+        for has_survived in [false, true] {
+            let mut pair = Pair::new(max_loss);
+            pair.run(2500);
+            pair.cluster.set_readiness(pair.standby, Readiness::Down);
+            let before = pair.pairing();
+            pair.run(200);
+            if has_survived {
+                pair.renew(pair.holder, PairingStatus::default());
+                assert_ne!(pairing::of(&pair.cluster.state, VOLUME), Some(&before));
+                continue;
+            }
+            pair.lose_holder();
+            pair.run(8000);
+            pair.cluster.set_readiness(pair.standby, Readiness::Ready);
+            pair.run(0);
+            pair.let_standby_expire();
+            assert!(pair.failover().is_some());
+        }
+    }
+}
+
+#[test]
+fn a_kept_copy_on_the_standby_host_is_not_discarded() {
+    let mut pair = Pair::new(Some(60));
+    let volumes = [(VOLUME.to_owned(), VolumeIdentity { id: Some("another".to_owned()), generation: 0 })].into();
+    let standbys = pair.cluster.state.standbys[&node(pair.standby)].clone();
+    pair.report(node(pair.standby), Inventory { volumes, standbys, ..Inventory::default() });
+    assert!(pair.obstacle().expect("a reason").contains("kept copy"));
+    let (_, target) = targets(&pair.cluster.state, &FullDisks::default(), pair.cluster.now).remove(0);
+    assert!(target.is_some_and(|target| target != node(pair.standby)));
+    pair.lose_holder();
+    pair.run(10_000);
+    pair.renew(pair.standby, PairingStatus { has_expired: true, ..PairingStatus::default() });
+    assert_eq!(pair.failover(), None);
 }

@@ -6,6 +6,8 @@ use stack_testenv::namespaced::text;
 
 use super::hosts::signal;
 use super::{ROUNDS, SYNC, Service, Site};
+use crate::commands::on_ok;
+use crate::standalone::docker;
 
 /// A second service of the storage group, which depends on the first and has no restart policy.
 fn with_reader(file: &mut Value) {
@@ -106,6 +108,11 @@ fn backups_restores_moves_and_copies_work_on_a_mirrored_volume() {
     site.wait_until_armed(&service);
     cluster.stack_ok(&["stop", "shop/orders"]);
     cluster.stack_ok(&["volume", "restore", "shop_orders", &backup]);
+    let large = cluster.scratch().join("large.tar").display().to_string();
+    let pack = format!("cd {} && yes | head -c 140M >large && tar cf {large} large", cluster.scratch().display());
+    assert!(std::process::Command::new("sh").args(["-c", &pack]).status().unwrap().success());
+    let rejected = cluster.stack(&["volume", "restore", "shop_orders", &large]);
+    assert!(!rejected.status.success() && text(&rejected).contains("fit into the 128 MiB"), "{}", text(&rejected));
     assert!(cluster.host_directory(third).join("state/volumes/shop_orders/image").exists(), "also without a task");
     cluster.stack_ok(&["start", "shop/orders"]);
     site.cluster.wait("the mirror", || {
@@ -115,10 +122,22 @@ fn backups_restores_moves_and_copies_work_on_a_mirrored_volume() {
     cluster.stack_ok(&["volume", "failover", "shop_orders"]);
     assert_eq!(exec(&site, "shop/orders", "cat /data/note"), "first");
 
+    let [_, standby] = site.wait_until_armed(&service);
+    cluster.stack_ok(&["stop", "shop/orders"]);
+    let log = cluster.scratch().join("log.tar").display().to_string();
+    cluster.stack_ok(&["volume", "backup", "shop_log", &log]);
+    cluster.stack_ok(&["volume", "restore", "shop_log", &log, "--node", &standby]);
+    cluster.stack_ok(&["volume", "restore", "shop_orders", &backup, "--node", &standby]);
+    assert_eq!(site.wait_until_armed(&service)[0], standby, "a restore on another host needs no task either");
+    cluster.stack_ok(&["start", "shop/orders"]);
+    assert_eq!(exec(&site, "shop/orders", "cat /data/note"), "first");
+
     cluster.stack_ok(&["rm", "shop"]);
     cluster.wait("the end of all mirrors and images", || {
         let _ = cluster.stack(&["volume", "prune", "--yes"]);
-        let _ = cluster.stack(&["volume", "rm", "shop_orders"]);
+        for volume in cluster.json(&["volume", "ls"]).as_array().unwrap() {
+            let _ = cluster.stack(&["volume", "rm", volume["name"].as_str().unwrap()]);
+        }
         let left = ["node1", "node2", "node3"].map(|host| site.processes(host, &["stack-mirror"])).concat();
         if left.is_empty() { Ok(()) } else { Err(text(&cluster.stack(&["volume", "ls"]))) }
     });
@@ -207,6 +226,123 @@ fn a_copy_outlasts_the_removal_of_a_stack_whose_host_has_just_died() {
         output.status.success().then_some(()).ok_or_else(|| text(&output))
     });
     crate::standby::promote(&site.cluster, "shop_orders");
+    site.wait_for_commit(&service, |host| host == standby);
+    assert_eq!(site.audit(&service, &[]), Ok(()));
+    site.cluster.down();
+}
+
+#[test]
+fn a_synchronous_volume_that_fills_up_is_a_problem_until_it_grows() {
+    let site = Site::calm(3);
+    let small = Service::file("orders", r#"{"failover": "auto", "mode": "sync", "size": "128M"}"#);
+    site.deploy(std::slice::from_ref(&small), |_| {});
+    exec(&site, "shop/orders", "fallocate -l $(df -k /data | awk 'END { print $4 - 4096 }')K /data/ballast");
+    site.wait_for_status("raise the `size`");
+    site.deploy(&[Service::file("orders", SYNC)], |_| {});
+    site.cluster.wait("the end of the problem", || {
+        Some(text(&site.cluster.stack(&["status"]))).filter(|status| status.contains("% full")).map_or(Ok(()), Err)
+    });
+    site.cluster.down();
+}
+
+#[test]
+fn a_holder_is_removed_only_after_its_failover_and_sets_its_data_aside_when_it_joins_again() {
+    let (site, service) = (Site::up(5, &[]), Service::file("orders", SYNC));
+    let cluster = &site.cluster;
+    site.deploy(std::slice::from_ref(&service), |file| {
+        file["services"]["orders"]["deploy"]["placement"] = json!({"constraints": ["node.role == worker"]});
+    });
+    let [holder, standby] = site.wait_until_armed(&service);
+    let remove = || cluster.stack(&["node", "rm", "--force", &holder]);
+    assert!(text(&remove()).contains("stack volume failover shop_orders"));
+    cluster.dev(&["kill", &holder]);
+    // As a script would that replaces dead hosts.
+    cluster.wait("the removal", || Some(remove()).filter(|output| output.status.success()).ok_or(()));
+    site.wait_for_commit(&service, |host| host == standby);
+    cluster.dev(&["restart", &holder]);
+    on_ok(cluster, &holder, &["cluster", "leave", "--force"]);
+    let token = cluster.file("token", &cluster.stack_ok(&["cluster", "token", "worker", "--quiet"]));
+    let address = format!("{}:4600", cluster.host("node1").address);
+    on_ok(cluster, &holder, &["cluster", "join", "--token-file", &token, &address]);
+
+    assert_eq!(site.wait_until_armed(&service), [standby, holder]);
+    cluster.wait("the renamed copy", || {
+        let listed = cluster.stack_ok(&["volume", "ls"]);
+        listed.contains("shop_orders.superseded-").then_some(()).ok_or(listed)
+    });
+    let status = text(&cluster.stack(&["status"]));
+    assert!(!status.contains("restore"), "{status}");
+    assert_eq!(site.audit(&service, &[]), Ok(()));
+    site.cluster.down();
+}
+
+#[test]
+fn a_holder_that_boots_before_its_cluster_stays_usable_and_continues() {
+    stack_testenv::require(&["docker"]);
+    let (site, service) = (Site::up(3, &[]), Service::file("orders", SYNC));
+    let (cluster, hosts) = (&site.cluster, ["node1", "node2", "node3"]);
+    site.deploy(std::slice::from_ref(&service), |_| ());
+    let [holder, _] = site.wait_until_armed(&service);
+    let others = || hosts.into_iter().filter(|host| *host != holder);
+    others().chain([&*holder]).for_each(|host| _ = cluster.dev(&["kill", host]));
+    cluster.dev(&["restart", &holder]);
+    cluster.wait("the mirror", || site.processes(&holder, &["stack-mirror"]).pop().ok_or(()));
+    let listed = docker(cluster, &holder, &["volume", "ls"]);
+    assert!(text(&listed).contains("shop_orders"), "also while it is not mounted: {}", text(&listed));
+    cluster.dev(&["restart", &holder, "--daemon"]);
+
+    others().for_each(|host| _ = cluster.dev(&["restart", host]));
+    site.wait_for_commit(&service, |_| true);
+    assert_eq!(site.audit(&service, &[]), Ok(()));
+    site.cluster.down();
+}
+
+#[test]
+fn a_failed_conversion_leaves_the_rounds_which_also_outlast_a_dead_daemon() {
+    let site = Site::up(5, &["--set", "slow_node_timeout=30s"]);
+    let rounds = Service::file("rows", r#"{"failover": "auto", "max_loss": "25s", "every": "1s"}"#);
+    let on_workers = |file: &mut Value| {
+        file["services"]["rows"]["deploy"]["placement"] = json!({"constraints": ["node.role == worker"]});
+    };
+    site.deploy(std::slice::from_ref(&rounds), on_workers);
+    exec(&site, "shop/rows", "yes | head -c 130m >/data/large");
+    let small = Service::file("rows", r#"{"failover": "auto", "mode": "sync", "size": "128M"}"#);
+    let failed = site.cluster.stack(&["deploy", &site.stack_file(&[small], on_workers)]);
+    assert!(!failed.status.success() && text(&failed).contains("do not fit"), "{}", text(&failed));
+
+    // Until a round has all of the large file, the next one may be late.
+    let taken_at = || site.volume(&rounds)["standby"]["taken_at"].clone();
+    for _ in 0..2 {
+        let before = taken_at();
+        site.cluster.wait("a round", || Some(taken_at()).filter(|now| !now.is_null() && *now != before).ok_or(()));
+    }
+    let [holder, standby] = site.wait_until_armed(&rounds);
+    site.cluster.dev(&["kill", &holder, "--daemon"]);
+    site.wait_for_commit(&rounds, |host| host == standby);
+    site.cluster.down();
+}
+
+#[test]
+fn a_truncated_replica_is_rebuilt_and_continues_alone_after_the_loss_of_both_hosts() {
+    let (site, service) = (Site::up(5, &[]), Service::file("orders", SYNC));
+    site.deploy(std::slice::from_ref(&service), |file| {
+        file["services"]["orders"]["deploy"]["placement"] = json!({"constraints": ["node.role == worker"]});
+    });
+    let [holder, standby] = site.wait_until_armed(&service);
+    let image = site.cluster.host_directory(&standby).join("state/volumes/.replicas/shop_orders/image");
+    std::fs::File::options().write(true).open(&image).unwrap().set_len(0).unwrap();
+    site.cluster
+        .wait("a new replica", || Some(image.metadata().unwrap().len()).filter(|size| *size == 256 << 20).ok_or(()));
+    site.wait_for_commit(&service, |_| true);
+    site.wait_until_armed(&service);
+
+    // Both fall silent at once, and either may be declared down first.
+    signal(&[&standby, &holder].map(|host| site.processes(host, &["stackd"])).concat(), Signal::SIGKILL);
+    for host in [&holder, &standby] {
+        site.cluster.dev(&["kill", host]);
+    }
+    site.wait_for_status("does not fail over");
+    site.cluster.dev(&["restart", &standby]);
     site.wait_for_commit(&service, |host| host == standby);
     assert_eq!(site.audit(&service, &[]), Ok(()));
     site.cluster.down();

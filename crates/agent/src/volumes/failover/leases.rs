@@ -123,7 +123,10 @@ impl Leases {
             })
         };
         let granted: BTreeSet<String> = statuses.iter().filter(is_granted).map(|(name, _)| name.clone()).collect();
-        self.last_grants.retain(|_, time| now.saturating_sub(*time) < with_margin(LEASE).0);
+        let is_needed = |name: &String, time: u64| {
+            self.pairings.contains_key(name) || now.saturating_sub(time) < with_margin(LEASE).0
+        };
+        self.last_grants.retain(|name, time| is_needed(name, *time));
         self.last_grants.extend(granted.iter().map(|name| (name.clone(), now)));
         granted
     }
@@ -143,13 +146,13 @@ impl Leases {
             let has_deadlines = self.enforced.get(name) == Some(&pairing.epoch);
             let (is_holder, last_grant) =
                 (pairing.terms.holder == self.node, self.last_grants.get(name).unwrap_or(&self.started));
+            let ended = now.saturating_sub(*last_grant).checked_sub(with_margin(LEASE).0).filter(|_| !is_holder);
             let status = PairingStatus {
                 epoch: pairing.epoch,
                 is_enforced: is_holder && stored.is_some() && (has_deadlines || !pairing.terms.leased),
                 ended_extension: pairing.extension.filter(|_| has_deadlines && !self.is_extended),
-                has_expired: !is_holder
-                    && stored.is_some_and(|stored| stored.stage == PairingStage::Revoked)
-                    && now.saturating_sub(*last_grant) >= with_margin(LEASE).0,
+                has_expired: ended.is_some() && stored.is_some_and(|stored| stored.stage == PairingStage::Revoked),
+                ungranted_for: Milliseconds(ended.filter(|_| pairing.terms.leased).unwrap_or(0)),
                 ..PairingStatus::default()
             };
             (name.clone(), status)

@@ -173,7 +173,10 @@ impl Failover {
                 state.mount_failure = failure.filter(|_| failures > 1).map(|error| error.to_string())
             });
             if failures > 0 {
-                sleep(MOUNT_BACKOFF.delay(failures - 1)).await;
+                // A restore may replace the image.
+                let version = self.0.engine.volumes().version();
+                let changed = changes.wait_for(|()| self.0.engine.volumes().version() != version).map(drop);
+                let _ = tokio::time::timeout(MOUNT_BACKOFF.delay(failures - 1), changed).await;
             } else {
                 let _ = tokio::time::timeout(IDLE_INTERVAL, changes.changed()).await;
             }

@@ -54,7 +54,8 @@ pub(crate) struct Reshaper {
 fn failure(name: &str, shape: Shape, error: &CopyError) -> StepFailure {
     let message = match (shape, error) {
         (Shape::Image(size), CopyError::Sync(error)) if error.is_disk_full() => {
-            format!("the files of volume `{name}` do not fit into its `size` of {} MiB", size >> 20)
+            let message = format!("the files of volume `{name}` do not fit into its `size` of {} MiB", size >> 20);
+            return StepFailure { message, may_heal: false };
         }
         (_, CopyError::Disk(error)) => format!("cannot {} volume `{name}`: {error}", shape.action()),
         (_, error) => format!("cannot {} volume `{name}`: {}", shape.action(), stack_faults::full_text(error)),
@@ -101,12 +102,6 @@ impl Reshaper {
         let finished = self.run(name, shape, true).await;
         self.failover.note_new_image();
         finished
-    }
-
-    /// A restore leaves a directory. Returns as a flush would: the replica has the new data, or the cluster knows that it has not.
-    pub(crate) async fn mirror_again(&self, name: &str, size: u64) -> Result<(), StepFailure> {
-        self.finish(name, Shape::Image(size)).await?;
-        self.failover.until_usable(&[name.to_owned()]).await
     }
 
     async fn run(&self, name: &str, shape: Shape, is_final: bool) -> Result<(), StepFailure> {
