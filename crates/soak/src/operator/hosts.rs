@@ -20,7 +20,9 @@ impl Operator<'_> {
         self.must(&format!("up {} {} --set slow_node_timeout=5s", self.case.hosts, self.case.controllers))?;
         if self.case.has(|action| matches!(action, Action::Break { fault: Fault::FullDisk, .. })) {
             let hosts = format!("for host in node{{1..{}}}; do", self.case.hosts);
-            self.must(&format!("{hosts} small_disk $host || exit; done"))?;
+            // Each synchronous volume allocates its size, on two hosts.
+            let mebibytes = if self.case.project.failover.is_some() { " 1024" } else { "" };
+            self.must(&format!("{hosts} small_disk $host{mebibytes} || exit; done"))?;
             self.must(&format!("{hosts} within 120 is $host ready || exit; done"))?;
         }
         if self.case.has(|action| matches!(action, Action::Upgrade { .. })) {

@@ -55,7 +55,7 @@ have_reported() { ! stack doctor 2>&1 | grep -q 'not reported'; }
 # small_disk HOST: moves its state to a file system that `fill_disk` can fill.
 small_disk() {
     local state=$hosts/$1/state
-    dev kill "$1" && mv "$state" "$state.old" && mkdir "$state" && mount -t tmpfs -o size=256m,mode=700 tmpfs "$state" &&
+    dev kill "$1" && mv "$state" "$state.old" && mkdir "$state" && mount -t tmpfs -o size="${2:-256}m",mode=700 tmpfs "$state" &&
         cp -a "$state.old/." "$state" && rm -r "$state.old" && dev restart "$1"
 }
 fill_disk() { cat /dev/zero >"$hosts/$1/state/ballast" 2>/dev/null || true; }
