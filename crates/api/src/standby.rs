@@ -107,7 +107,7 @@ pub struct OfferedVolume {
     /// Its id and generation.
     pub identity: VolumeIdentity,
     pub labels: BTreeMap<String, String>,
-    /// The generation at which the volume sent its first standby round, and the number of rounds since. A copy that has received more
+    /// The generation at which the volume sent its first standby round or was first mirrored, and the number of rounds since. A copy that has received more
     /// is newer than its source, whose disk was rolled back. Earlier releases do not count.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<Vec<u64>>)]
@@ -115,6 +115,14 @@ pub struct OfferedVolume {
 }
 
 impl OfferedVolume {
+    /// Whether a copy with this volume may take the place of one with `copied`. That must not have other data, or newer data.
+    #[must_use]
+    pub fn supersedes(&self, copied: &Self) -> bool {
+        self.identity.id == copied.identity.id
+            && self.identity.generation >= copied.identity.generation
+            && (self.sent_rounds.is_none() || self.sent_rounds >= copied.sent_rounds)
+    }
+
     /// The value of `sent_rounds` after the offered round, if that is a standby round.
     #[must_use]
     pub fn next_round(&self) -> Option<(u64, u64)> {

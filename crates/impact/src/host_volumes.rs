@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 
+use stack_model::placeholders::Placeholders;
 use stack_model::{NodeId, ServiceKey, Slot, StackName};
 use stack_planner::volumes::copies::{deployed_users, irreplaceable, names};
 use stack_planner::volumes::{VolumeKind, host_paths};
@@ -77,4 +78,13 @@ pub fn node_of_users(state: &State, name: &str) -> Option<NodeId> {
                 .filter(|node| state.is_up(*node))
         },
     )
+}
+
+/// Whether a host may have given this name to the volume of a deployed service.
+#[must_use]
+pub fn may_be_mounted(state: &State, name: &str) -> bool {
+    state.services.values().any(|service| {
+        let mut all = versions(state, service).flat_map(|spec| templates::unresolved(service, spec));
+        all.any(|(template, _)| Placeholders::matches(template, name))
+    })
 }

@@ -140,6 +140,12 @@ impl Group {
         })
     }
 
+    /// Whether a copy on this node would serve for `failover: auto`, if the group has that.
+    #[must_use]
+    pub fn suits_failover(&self, state: &State, node: NodeId) -> bool {
+        !self.spec.auto_failover || self.stranded_on(state, node).is_none()
+    }
+
     /// The copy that a node has reported.
     #[must_use]
     pub fn copy_on<'a>(&self, state: &'a State, node: NodeId) -> Option<&'a StandbyCopy> {
@@ -186,8 +192,7 @@ impl Group {
         // The hash spreads the groups over the hosts, and is stable while a first round starts.
         let rank = |node: &&Node| {
             let taken_at = self.copy_on(state, node.id).map(|copy| copy.taken_at);
-            let can_take_over = !self.spec.auto_failover || self.stranded_on(state, node.id).is_none();
-            (can_take_over, taken_at, Digest::of(format!("{} {}", self.name, node.id).as_bytes()))
+            (self.suits_failover(state, node.id), taken_at, Digest::of(format!("{} {}", self.name, node.id).as_bytes()))
         };
         let mut usable: Vec<&Node> = state.nodes.values().filter(is_usable).collect();
         usable.sort_by_cached_key(rank);

@@ -87,7 +87,9 @@ pub fn targets(state: &State, full: &FullDisks, now: Timestamp) -> Vec<(Group, O
         if !group.mirrored.is_empty() {
             let is_back =
                 |node: NodeId| state.nodes.get(&node).is_some_and(|node| now.since(node.readiness_since) < REBOOT);
-            candidates.sort_by_key(|node| (!(state.is_up(*node) || is_back(*node)), Some(*node) != paired));
+            candidates.sort_by_key(|node| {
+                (!(state.is_up(*node) || is_back(*node)), !group.suits_failover(state, *node), Some(*node) != paired)
+            });
         }
         let target = moving.or_else(|| full.choose(&group.name, &candidates, now));
         (group, target)

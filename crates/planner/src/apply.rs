@@ -65,6 +65,7 @@ pub fn apply(state: &mut State, entry: Entry, command: Command) -> Result<Applie
     let outcome = execute(state, entry, command)
         .map(|applied| Applied { changed: reconciliation::note_decided(state, decided) || applied.changed, ..applied });
     if outcome.is_ok() {
+        volumes::pairing::promote_after_restore(&before, state);
         state.anonymous_index.follow(&before.volumes, &state.volumes);
         stable::track(&before, state);
         crate::apply::sidecar_tracking::track(&before, state);

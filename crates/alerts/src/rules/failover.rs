@@ -32,14 +32,15 @@ pub(super) fn find(state: &State, now: Timestamp) -> Vec<Finding> {
         let is_down = |node: &stack_model::Node| {
             node.name == *from && !state.is_up(node.id) && node.readiness_since <= failover.time
         };
-        if now.since(failover.time) < WINDOW || state.nodes.values().any(is_down) {
+        let is_still_down = state.nodes.values().any(is_down);
+        if now.since(failover.time) < WINDOW || is_still_down {
             let is_member = state.nodes.values().any(|node| node.name == *from);
             let condition = if is_member { "" } else { "if it joins again, " };
             let hint = format!("{condition}{from} keeps its data as {name}.superseded-TIME until `stack volume prune`");
             // Each failover is an alert of its own.
             let found =
                 finding(&format!("failover:{}", failover.time.0), name, format!("volume {name} {failover}"), hint);
-            findings.push(found.since(Some(failover.time)).caused_by([host_key(from)]));
+            findings.push(found.since(Some(failover.time)).caused_by(is_still_down.then(|| host_key(from))));
         }
     }
     for (name, obstacle) in status(state, now) {

@@ -56,6 +56,14 @@ pub(super) fn check(state: &State, command: &Command, now: Timestamp) -> Result<
             let mut tasks = state.tasks_on(*id).filter(|task| task.is_active() && task.is_adopted());
             tasks.try_for_each(|task| Ok(reconciliation::check_replaceable(state, &task.service)?))
         }
+        Command::Scale { replicas } => replicas.iter().try_for_each(|(key, count)| {
+            let Some(volume) = stack_impact::failover::split_by_scaling(state, key, *count) else { return Ok(()) };
+            let message = format!(
+                "further replicas of {key} would start with empty copies of volume {volume}, and end its protection"
+            );
+            let hint = "give each replica a volume of its own with `x-stack-per-replica: true`";
+            Err(Failure::new(ErrorCode::Conflict, message).with_hint(hint))
+        }),
         Command::ChangeAccess { change } => access_change(state, change),
         // It would accept every certificate of an operator as an admin's, and could not follow a rotation.
         Command::AddNode { description, .. }
@@ -96,7 +104,6 @@ pub(super) fn check(state: &State, command: &Command, now: Timestamp) -> Result<
         | Command::AdmitOneOff { .. }
         | Command::SetLock { .. }
         | Command::Rebalance { .. }
-        | Command::Scale { .. }
         | Command::Restart { .. }
         | Command::SetStopped { .. }
         | Command::DescribeNode { .. }

@@ -144,10 +144,16 @@ async fn remove_node(context: &Context, id: NodeId, force: bool) -> Result<Remov
         keep_data(node, &loss)?;
     }
     let Loss { volumes, standbys, global_volumes, images: lost_images, .. } = loss;
-    let lost_volumes = [volumes, global_volumes].concat();
+    let mut lost_volumes = [volumes, global_volumes].concat();
     let left_volumes = [standbys, stack_impact::removal::left_on(&state, id)].concat();
     let unverified_volumes = stack_planner::volumes::copies::unverified_on(&state, id).map(str::to_owned).collect();
     let Applied { revision, changed, .. } = context.propose(Command::RemoveNode { id, force }).await?;
+    // After a restore, the removal may have promoted their standby copies.
+    let (after, source) = (context.store.state(), stack_planner::volumes::standby::source);
+    lost_volumes.retain(|name| {
+        let was_paired = after.volumes.get(name).is_some_and(|volume| volume.replication.is_some());
+        !(was_paired && source(&state, name) == Some(id) && source(&after, name).is_some_and(|node| after.is_up(node)))
+    });
     Ok(RemovedNodeView { revision, changed, lost_volumes, unverified_volumes, left_volumes, lost_images })
 }
 

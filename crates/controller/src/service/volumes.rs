@@ -349,7 +349,7 @@ pub async fn unused(context: &Context) -> Result<Vec<UnusedVolumeView>, Failure>
             let is_needed = volume.containers.iter().any(VolumeUserView::needs_volume);
             let is_of_stack = services(&state, &volume.name).next().is_some()
                 || tasks(&state, &volume.name).next().is_some()
-                || stack_planner::volumes::templates::may_be_mounted(&state, &volume.name);
+                || stack_impact::host_volumes::may_be_mounted(&state, &volume.name);
             let is_moving = state.volumes.get(&volume.name).is_some_and(|found| found.moving().is_some());
             let is_needed = is_needed || awaits_successor(&state, &volume.name);
             if !is_needed && !is_of_stack && !is_moving && !reported.contains(volume.name.as_str()) {

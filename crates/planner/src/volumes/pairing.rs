@@ -10,7 +10,7 @@ use stack_model::{NodeId, Timestamp};
 use crate::names::node_name;
 use crate::rejected::Rejected;
 use crate::state::State;
-use crate::volumes::{reconciliation, standby};
+use crate::volumes::{inventory, reconciliation, standby};
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -103,10 +103,41 @@ pub(crate) fn assigned(state: &State, node: NodeId) -> Pairings {
         }
         let pairing = of(state, name).filter(|one| [one.terms.holder, one.terms.standby].contains(&node));
         assigned.volumes.extend(pairing.map(|pairing| (name.clone(), pairing.clone())));
-        if !volume.is_on(node) && super::inventory::reported(state, name, node).is_some() {
+        if !volume.is_on(node) && inventory::reported(state, name, node).is_some() {
             assigned.superseded.insert(name.clone());
         }
         assigned.are_unknown = reconciliation::awaited_hosts(state).is_some();
     }
     assigned
+}
+
+/// When a restored cluster stops waiting for hosts: promotes the copies whose volumes would start empty, or from before a failover that
+/// the backup lacks. No user can do it earlier, because a promotion waits for the same hosts.
+pub(crate) fn promote_after_restore(before: &State, state: &mut State) {
+    if reconciliation::awaited_hosts(before).is_none() || reconciliation::awaited_hosts(state).is_some() {
+        return;
+    }
+    for (name, _) in state.volumes.clone().iter().filter(|(_, volume)| volume.replication.is_some()) {
+        if let Some(promoted) = with_newer_copy(before, state, name) {
+            *state = promoted;
+        }
+    }
+}
+
+fn with_newer_copy(before: &State, state: &State, name: &str) -> Option<State> {
+    let (found, source) = (standby::newest(state, name)?, standby::source(state, name)?);
+    state.volumes.get(name).filter(|volume| volume.promotion().is_none())?;
+    let (mut after, names) = (state.clone(), standby::promoted(state, name, &found));
+    if state.nodes.contains_key(&source) {
+        let copied = found.copy.volumes.get(name).filter(|copied| copied.generation <= state.revision)?;
+        inventory::reported(state, name, source).filter(|own| own.identity.generation < copied.generation)?;
+        after.volumes.get_mut(name)?.identify(source, copied.clone());
+    }
+    standby::promote(&mut after, name, found.node).ok()?;
+    let (from, to) = (node_name(before, source), node_name(state, found.node));
+    let failover = Failover { time: state.time, from, to, lost_since: Some(found.taken_at) };
+    for name in names {
+        after.volumes.get_mut(name)?.replication.get_or_insert_default().failover = Some(failover.clone());
+    }
+    Some(after)
 }

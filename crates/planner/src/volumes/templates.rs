@@ -39,7 +39,7 @@ pub(crate) fn resolve(state: &State, key: &ServiceKey, spec: &mut TaskSpec) {
 }
 
 /// The volumes of a service whose names only a host can fill in. The slot of a global service is its node.
-pub(crate) fn unresolved<'a>(
+pub fn unresolved<'a>(
     service: &Service,
     spec: &'a TaskSpec,
 ) -> impl Iterator<Item = (&'a str, &'a VolumeSpec)> + use<'a> {
@@ -47,15 +47,6 @@ pub(crate) fn unresolved<'a>(
     spec.volumes.values().filter_map(move |volume| {
         let name = volume.name.as_deref().filter(|name| is_unresolved(name))?;
         (is_global || !volume.per_replica || is_unresolved(&name.replace(SLOT, ""))).then_some((name, volume))
-    })
-}
-
-/// Whether a host may have given this name to the volume of a deployed service.
-#[must_use]
-pub fn may_be_mounted(state: &State, name: &str) -> bool {
-    state.services.values().any(|service| {
-        let mut templates = versions(state, service).flat_map(|spec| unresolved(service, spec));
-        templates.any(|(template, _)| Placeholders::matches(template, name))
     })
 }
 

@@ -11,6 +11,7 @@ use stack_model::inventory::{Inventory, ReplicaEpoch, StandbyCopy, VolumeIdentit
 use stack_model::spec::{StandbySpec, VolumeSpec};
 use stack_model::{Milliseconds, NodeId, Readiness, Report};
 use stack_planner::Command;
+use stack_planner::apply::recovery::recover_without_controllers;
 use stack_planner::plan::volume_steps::{self, VolumeStep};
 use stack_planner::state::ControllerMember;
 use stack_planner::volumes::moves::VolumeChange;
@@ -288,15 +289,49 @@ fn a_pairing_ends_with_its_standby_host_only_if_the_holder_is_heard_afterwards()
 
 #[test]
 fn a_kept_copy_on_the_standby_host_is_not_discarded() {
-    let mut pair = Pair::new(Some(60));
-    let volumes = [(VOLUME.to_owned(), VolumeIdentity { id: Some("another".to_owned()), generation: 0 })].into();
-    let standbys = pair.cluster.state.standbys[&node(pair.standby)].clone();
-    pair.report(node(pair.standby), Inventory { volumes, standbys, ..Inventory::default() });
-    assert!(pair.obstacle().expect("a reason").contains("kept copy"));
-    let (_, target) = targets(&pair.cluster.state, &FullDisks::default(), pair.cluster.now).remove(0);
-    assert!(target.is_some_and(|target| target != node(pair.standby)));
-    pair.lose_holder();
-    pair.run(10_000);
-    pair.renew(pair.standby, PairingStatus { has_expired: true, ..PairingStatus::default() });
-    assert_eq!(pair.failover(), None);
+    for max_loss in [None, Some(60)] {
+        let mut pair = Pair::new(max_loss);
+        let volumes = [(VOLUME.to_owned(), VolumeIdentity { id: Some("another".to_owned()), generation: 0 })].into();
+        let standbys = pair.cluster.state.standbys[&node(pair.standby)].clone();
+        pair.report(node(pair.standby), Inventory { volumes, standbys, ..Inventory::default() });
+        assert!(pair.obstacle().expect("a reason").contains("kept copy"));
+        let (_, target) = targets(&pair.cluster.state, &FullDisks::default(), pair.cluster.now).remove(0);
+        assert!(target.is_some_and(|target| target != node(pair.standby)));
+        pair.lose_holder();
+        pair.run(10_000);
+        pair.renew(pair.standby, PairingStatus { has_expired: true, ..PairingStatus::default() });
+        assert_eq!(pair.failover(), None);
+    }
+}
+
+#[test]
+fn a_restored_cluster_promotes_a_copy_instead_of_starting_empty_or_from_before_a_failover() {
+    for (has_failed_over, generation) in [(false, 1), (true, 2)] {
+        let mut pair = Pair::new(None);
+        let mut lost = pair.cluster.state.clone();
+        let tasks = lost.tasks.keys().copied().collect::<Vec<_>>();
+        for task in tasks {
+            lost.tasks.get_mut(&task).and_then(|task| task.claim.as_mut()).expect("a claim").expected = identities();
+        }
+        pair.cluster.state = lost.clone();
+        let third = 6 - pair.holder - pair.standby;
+        let (survivor, removed) = if has_failed_over { (pair.holder, third) } else { (third, pair.holder) };
+        recover_without_controllers(&mut pair.cluster.state, pair.cluster.now, None);
+        let mut standbys = lost.standbys[&node(pair.standby)].clone();
+        standbys.values_mut().flat_map(|copy| copy.volumes.values_mut()).for_each(|id| id.generation = generation);
+        let volumes = if has_failed_over { identities() } else { BTreeMap::new() };
+        for (number, inventory) in [
+            (survivor, Inventory { volumes, ..Inventory::default() }),
+            (pair.standby, Inventory { standbys, ..Inventory::default() }),
+        ] {
+            let Command::Reconcile { mut host } = crate::recovery::first_report(&lost, node(number)) else { panic!() };
+            // The hosts have rebooted.
+            (host.report.inventory, host.report.tasks) = (Some(inventory), BTreeMap::new());
+            pair.cluster.must(Command::Reconcile { host });
+        }
+        assert_eq!(pair.failover(), None);
+        pair.cluster.must(Command::RemoveNode { id: node(removed), force: true });
+        assert_eq!(pair.cluster.state.volumes[VOLUME].last(), node(pair.standby), "{has_failed_over}");
+        assert!(pair.failover().is_some_and(|failover| failover.lost_since.is_some()));
+    }
 }

@@ -6,7 +6,7 @@ use stack_testenv::namespaced::text;
 
 use super::hosts::signal;
 use super::{ROUNDS, SYNC, Service, Site};
-use crate::commands::on_ok;
+use crate::commands::{on, on_ok};
 use crate::standalone::docker;
 
 /// A second service of the storage group, which depends on the first and has no restart policy.
@@ -236,6 +236,7 @@ fn a_synchronous_volume_that_fills_up_is_a_problem_until_it_grows() {
     let site = Site::calm(3);
     let small = Service::file("orders", r#"{"failover": "auto", "mode": "sync", "size": "128M"}"#);
     site.deploy(std::slice::from_ref(&small), |_| {});
+    assert!(text(&site.cluster.stack(&["scale", "shop/orders=2"])).contains("would start with empty copies"));
     exec(&site, "shop/orders", "fallocate -l $(df -k /data | awk 'END { print $4 - 4096 }')K /data/ballast");
     site.wait_for_status("raise the `size`");
     site.deploy(&[Service::file("orders", SYNC)], |_| {});
@@ -345,5 +346,41 @@ fn a_truncated_replica_is_rebuilt_and_continues_alone_after_the_loss_of_both_hos
     site.cluster.dev(&["restart", &standby]);
     site.wait_for_commit(&service, |host| host == standby);
     assert_eq!(site.audit(&service, &[]), Ok(()));
+    site.cluster.down();
+}
+
+#[test]
+fn a_cluster_that_is_restored_on_a_former_holder_continues_with_the_newer_replica() {
+    let (site, service) = (Site::up(3, &[]), Service::file("orders", SYNC));
+    let cluster = &site.cluster;
+    site.deploy(std::slice::from_ref(&service), |_| ());
+    let [former, promoted] = site.wait_until_armed(&service);
+    let (backup, key) =
+        (cluster.scratch().join("cluster.age").display().to_string(), cluster.file("key", "a long passphrase"));
+    cluster.stack_ok(&["cluster", "backup", &backup, "--images", "--passphrase-file", &key]);
+    cluster.dev(&["kill", &former]);
+    site.wait_for_commit(&service, |host| host == promoted);
+    let [_, third] = site.wait_until_armed(&service);
+    site.wait_for_commit(&service, |host| host == promoted);
+    exec(&site, "shop/orders", "echo newer >/data/note && sync /data/note /data");
+    for host in [&promoted, &third] {
+        cluster.dev(&["kill", host]);
+    }
+
+    cluster.dev(&["restart", &former]);
+    on_ok(cluster, &former, &["cluster", "leave", "--force"]);
+    on_ok(cluster, &former, &["cluster", "restore", &backup, "--passphrase-file", &key]);
+    cluster.dev(&["restart", &third]);
+    let token = cluster.file("token", &on_ok(cluster, &former, &["cluster", "token", "controller", "--quiet"]));
+    let address = format!("{}:4600", cluster.host(&former).address);
+    on_ok(cluster, &third, &["cluster", "join", "--token-file", &token, &address]);
+    cluster.wait("its report", || {
+        let nodes = on_ok(cluster, &former, &["node", "ls"]);
+        (nodes.matches("awaited").count() == 1).then_some(()).ok_or(nodes)
+    });
+    on_ok(cluster, &former, &["node", "rm", "--force", &promoted]);
+    site.wait_for_commit(&service, |host| host == third);
+    assert_eq!(on_ok(cluster, &former, &["exec", "shop/orders", "cat", "/data/note"]).trim(), "newer");
+    assert!(text(&on(cluster, &former, &["status"])).contains("failed over"));
     site.cluster.down();
 }

@@ -9,6 +9,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 use stack_api::standby::OfferedVolume;
+use stack_engine::volume::VolumeError;
 use stack_faults::full_text;
 use stack_mirror::control::Status;
 use stack_mirror::replica::Epoch;
@@ -65,7 +66,14 @@ impl Failover {
         let (volumes, epoch) = (self.0.engine.volumes(), pairing.epoch);
         let connect = async {
             let (volume, image) = (volumes.inspect(name).map_err(io::Error::other)?, volumes.image(name));
-            let volume = OfferedVolume { identity: identity(&volume), labels: volume.labels, sent_rounds: None };
+            // It tells this image from one that a failover has made of it, also after later tasks have raised its generation.
+            let (rounds, all, own) = (volume.sent_rounds(), volumes.clone(), name.to_owned());
+            match super::mirrors::blocking(move || Ok(all.raise_sent_rounds(&own, rounds))).await? {
+                Ok(()) | Err(VolumeError::Busy { .. }) => {}
+                Err(error) => return Err(io::Error::other(error)),
+            }
+            let volume =
+                OfferedVolume { identity: identity(&volume), labels: volume.labels, sent_rounds: Some(rounds) };
             let request =
                 LinkRequest { name: name.to_owned(), epoch, volume, size: status.size, lineage: status.lineage };
             let (open, image) =

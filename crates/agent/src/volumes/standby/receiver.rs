@@ -165,13 +165,7 @@ impl Receiver {
 /// Returns the record of the copy that the round updates. Never overwrites data of other volumes, or data that is newer than its source.
 fn prepare(stored: &Stored<'_>, next: &StandbyRecord) -> Result<Option<StandbyRecord>, CopyError> {
     let is_other = |previous: &StandbyRecord| {
-        previous.volumes.iter().any(|(name, copied)| {
-            next.volumes.get(name).is_some_and(|offered| {
-                offered.identity.id != copied.identity.id
-                    || offered.identity.generation < copied.identity.generation
-                    || (offered.sent_rounds.is_some() && offered.sent_rounds < copied.sent_rounds)
-            })
-        })
+        previous.volumes.iter().any(|(name, copied)| next.volumes.get(name).is_some_and(|new| !new.supersedes(copied)))
     };
     let previous = stored.intact_record()?.filter(|previous| !is_other(previous));
     if previous.is_none() && !stored.reported()?.volumes.is_empty() {

@@ -128,9 +128,9 @@ pub(crate) fn prepare(
     }
     replica.stop()?;
     let is_other = |found: &Found| {
-        let (known, last) = (&found.origin.volume.identity, found.replica.record().lineage);
+        let last = found.replica.record().lineage;
         let is_ahead = last.is_some_and(|last| last.token == lineage.token && last.checkpoint > lineage.checkpoint);
-        known.id != offered.id || known.generation > offered.generation || is_ahead
+        !volume.supersedes(&found.origin.volume) || is_ahead
     };
     find(volumes, name).filter(is_other).map(|found| found.set_aside(volumes)).transpose()?;
     if let Err(error) = replica.prepare(size) {
@@ -154,17 +154,21 @@ pub(crate) fn prepare(
 /// Removes the copy from rounds once all its volumes have complete replicas.
 pub(crate) fn drop_replaced_round(volumes: &Volumes, copy: &str) -> Result<(), CopyError> {
     let stored = Stored::new(volumes, copy)?;
-    let is_replaced = |(name, id): (&String, &stack_model::inventory::VolumeIdentity)| {
-        find(volumes, name).is_some_and(|found| found.complete.is_some() && found.origin.volume.identity.id == id.id)
+    let Some(round) = stored.record()?.filter(|round| !round.volumes.is_empty()) else { return Ok(()) };
+    let supersedes = |(name, copied): (&String, &OfferedVolume)| {
+        find(volumes, name).filter(|found| found.complete.is_some()).map(|found| found.origin.volume.supersedes(copied))
     };
-    let copied = stored.reported()?.volumes;
-    if !copied.is_empty() && copied.iter().all(is_replaced) { stored.remove() } else { Ok(()) }
+    match round.volumes.iter().map(supersedes).min().flatten() {
+        Some(true) => stored.remove(),
+        Some(false) => stored.set_aside(),
+        None => Ok(()),
+    }
 }
 
 /// Removes the replica of a volume that a round has copied since.
 pub(super) fn drop_replaced(volumes: &Volumes, name: &str, copied: &OfferedVolume) -> Result<(), CopyError> {
     match find(volumes, name) {
-        Some(found) if found.origin.volume.identity.id == copied.identity.id => remove(volumes, &found.replica),
+        Some(found) if copied.supersedes(&found.origin.volume) => remove(volumes, &found.replica),
         Some(found) => found.set_aside(volumes),
         None => Ok(()),
     }

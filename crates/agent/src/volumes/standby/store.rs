@@ -51,7 +51,7 @@ impl<'a> Stored<'a> {
         Ok(Self { volumes, destination: Destination::new(directory.clone(), is_kept_in_volume), directory })
     }
 
-    fn record(&self) -> io::Result<Option<StandbyRecord>> {
+    pub fn record(&self) -> io::Result<Option<StandbyRecord>> {
         Ok(self.destination.record()?.map(|record| serde_json::from_slice(&record)).transpose()?)
     }
 
