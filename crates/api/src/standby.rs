@@ -118,9 +118,16 @@ impl OfferedVolume {
     /// Whether a copy with this volume may take the place of one with `copied`. That must not have other data, or newer data.
     #[must_use]
     pub fn supersedes(&self, copied: &Self) -> bool {
-        self.identity.id == copied.identity.id
+        self.continues(copied)
             && self.identity.generation >= copied.identity.generation
             && (self.sent_rounds.is_none() || self.sent_rounds >= copied.sent_rounds)
+    }
+
+    /// The same between a round and a replica. During a conversion either may be offered last, so only a promotion counts as newer.
+    #[must_use]
+    pub fn continues(&self, copied: &Self) -> bool {
+        let first = |volume: &Self| volume.sent_rounds.map(|(generation, _)| generation);
+        self.identity.id == copied.identity.id && (self.sent_rounds.is_none() || first(self) >= first(copied))
     }
 
     /// The value of `sent_rounds` after the offered round, if that is a standby round.

@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 
 use stack_model::failover::{MIN_CONTROLLERS, Pairing, PairingStage};
 use stack_model::node::PROTOCOL_0_4;
+use stack_model::spec::VolumeSpec;
 use stack_model::{Availability, NodeId, ServiceKey, Slot, StackSpec, Timestamp};
-use stack_planner::State;
 use stack_planner::names::node_name;
-use stack_planner::volumes::protection::{Declared, declared};
+use stack_planner::state::{Stack, State};
+use stack_planner::volumes::protection::declared;
 use stack_planner::volumes::{self, copies, pairing, reconciliation, standby};
 
 use crate::standby::{Group, groups, sync_size};
@@ -120,18 +121,23 @@ pub fn due_from(state: &State, node: NodeId, now: Timestamp) -> Option<(String, 
     own.find_map(|group| check(state, &group, now).ok().map(|successor| (group.name, successor)))
 }
 
-/// A volume with failover or `mode: sync` of which further replicas of a service would get empty copies. A stack file cannot ask for
-/// that. The replicas of services that share a volume stay on its host.
+/// Whether a volume has settings that only a single copy can have.
 #[must_use]
-pub fn split_by_scaling(state: &State, key: &ServiceKey, replicas: u32) -> Option<String> {
-    let service = state.services.get(key).filter(|service| replicas > service.spec.mode.slots().unwrap_or(0).max(1))?;
-    let is_single = |volume: &Declared<'_>| {
-        !volume.mounted.per_replica
-            && volume.settings.standby.is_some_and(|one| one.auto_failover || one.sync_size.is_some())
-    };
-    let single = declared(state.stacks.get(&key.stack)?, service).filter(is_single);
-    let mut names = single.filter_map(|volume| volume.mounted.name_for(Slot::Replica(1)));
-    names.find(|name| copies::deployed_users(state, name).len() == 1).map(String::from)
+pub fn needs_single_copy(volume: &VolumeSpec) -> bool {
+    !volume.per_replica && volume.standby.is_some_and(|one| one.auto_failover || one.sync_size.is_some())
+}
+
+/// A service that has grown, and a volume of [`needs_single_copy`] of which its further replicas would get empty copies. The replicas of
+/// services that share a volume stay on its host.
+#[must_use]
+pub fn split_by_scaling<'a>(before: &State, after: &'a State, stack: &'a Stack) -> Option<(&'a ServiceKey, String)> {
+    let slots = |state: &State, key| state.services.get(key).and_then(|one| one.spec.mode.slots()).unwrap_or(0).max(1);
+    let mut grown = after.services_of(&stack.spec.name).filter(|(key, _)| slots(after, *key) > slots(before, *key));
+    grown.find_map(|(key, service)| {
+        let single = declared(stack, service).filter(|volume| needs_single_copy(volume.settings));
+        let mut names = single.filter_map(|volume| volume.mounted.name_for(Slot::Replica(1)));
+        names.find(|name| copies::deployed_users(after, name).len() == 1).map(|name| (key, name.into_owned()))
+    })
 }
 
 /// What a version of a stack asks of standby copies, and the cluster cannot give.

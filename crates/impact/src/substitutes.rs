@@ -4,14 +4,21 @@ use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use stack_model::ingress::{IngressDocument, IngressRoute, ServedRoute, Tls, wildcard_of};
-use stack_model::{Content, ServiceKey, StackName, Timestamp};
+use stack_model::{Content, ServiceKey, StackName, StackSpec, Timestamp};
 use stack_planner::State;
 use stack_planner::ingress::certificates::Issuer;
 use stack_planner::ingress::protection::is_protected;
 use stack_planner::ingress::substitutes::{FormerTls, is_waiting, issued};
-use stack_planner::ingress::{certificate, certificate_in, owner};
+use stack_planner::ingress::{certificate, join_pem, owner};
 
 use crate::ingress::{wider_name, withhold};
+
+/// The certificate of a route in any version of its stack, if it is from secrets.
+#[must_use]
+pub fn certificate_in(state: &State, spec: &StackSpec, route: &IngressRoute) -> Option<Content> {
+    let content = |key| Some(state.contents.get(spec.secrets.get(key)?.content.as_ref()?)?.0.as_slice());
+    route.tls.secrets().map(content).collect::<Option<Vec<_>>>().filter(|files| !files.is_empty()).map(join_pem)
+}
 
 /// Returns the names of a certificate, and its expiry.
 pub type Inspect = fn(&Content) -> Option<(Vec<String>, Timestamp)>;

@@ -23,7 +23,7 @@ use stack_model::ingress::{
 };
 use stack_model::node::PROTOCOL_0_4;
 use stack_model::spec::{Protocol, ServiceSpec};
-use stack_model::{Availability, Content, ContentId, Node, NodeId, ServiceKey, StackName, StackSpec, Task, TaskId};
+use stack_model::{Availability, Content, ContentId, Node, NodeId, ServiceKey, StackName, Task, TaskId};
 
 use self::certificates::{CertificateRecord, Issuer};
 use self::earlier::EarlierRoutes;
@@ -485,13 +485,6 @@ pub fn certificate(state: &State, routed: &RoutedService, route: &IngressRoute) 
         return Some(join_pem(parts.collect::<Option<Vec<_>>>()?));
     }
     Some(state.ingress.records(Issuer::of(&route.tls)?).get(&route.host)?.issued.as_ref()?.pem.clone())
-}
-
-/// The certificate of a route in any version of its stack, if it is from secrets.
-#[must_use]
-pub fn certificate_in(state: &State, spec: &StackSpec, route: &IngressRoute) -> Option<Content> {
-    let content = |key| Some(state.contents.get(spec.secrets.get(key)?.content.as_ref()?)?.0.as_slice());
-    route.tls.secrets().map(content).collect::<Option<Vec<_>>>().filter(|files| !files.is_empty()).map(join_pem)
 }
 
 /// Joins PEM files, which may lack a final newline or start with a byte order mark.

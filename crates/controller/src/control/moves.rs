@@ -105,8 +105,8 @@ impl Control {
                         VolumeStep::Copy(moving) if failures >= ATTEMPTS || error.code == ErrorCode::Unprocessable => {
                             Some(VolumeChange::Abandon { generation: moving.generation, reason: error.message })
                         }
-                        VolumeStep::Promote { promotion, .. } => {
-                            for name in standby::of_promotion(&state, promotion.generation) {
+                        VolumeStep::Promote { node, promotion } => {
+                            for name in standby::of_copy(&state, *node, promotion) {
                                 self.note_standby_problem(&name, Some(error.message.clone())).await;
                             }
                             None
@@ -205,7 +205,7 @@ impl Control {
 
     async fn promote(&self, state: &State, node: NodeId, promotion: &Promotion) -> Result<(), ErrorBody> {
         let generation = promotion.generation;
-        let request = HostPromoteRequest { volumes: standby::of_promotion(state, generation), generation };
+        let request = HostPromoteRequest { volumes: standby::of_copy(state, node, promotion), generation };
         let path = (routes::HOST_STANDBY_PROMOTE.path, promotion.copy.as_str(), "");
         self.ask(find(state, node)?, http::Method::POST, path, &request).await
     }

@@ -4,6 +4,7 @@
 use std::cell::LazyCell;
 
 use stack_api::ErrorCode;
+use stack_impact::failover;
 use stack_impact::handovers::{self, BlockedHandover};
 use stack_impact::{conversion, copy_conflicts, migrations};
 use stack_model::access::ObjectKind;
@@ -25,6 +26,7 @@ pub(super) fn check(state: &State, command: &Command, now: Timestamp) -> Result<
     super::upgrades::check_protocol(state, command)?;
     awaited_hosts::check(state, command)?;
     check_handovers(state, command)?;
+    check_single_copies(state, command)?;
     check_working_replicas_stay(state, command)?;
     check_steps_have_run(state, command)?;
     check_atomic(state, command)?;
@@ -56,14 +58,6 @@ pub(super) fn check(state: &State, command: &Command, now: Timestamp) -> Result<
             let mut tasks = state.tasks_on(*id).filter(|task| task.is_active() && task.is_adopted());
             tasks.try_for_each(|task| Ok(reconciliation::check_replaceable(state, &task.service)?))
         }
-        Command::Scale { replicas } => replicas.iter().try_for_each(|(key, count)| {
-            let Some(volume) = stack_impact::failover::split_by_scaling(state, key, *count) else { return Ok(()) };
-            let message = format!(
-                "further replicas of {key} would start with empty copies of volume {volume}, and end its protection"
-            );
-            let hint = "give each replica a volume of its own with `x-stack-per-replica: true`";
-            Err(Failure::new(ErrorCode::Conflict, message).with_hint(hint))
-        }),
         Command::ChangeAccess { change } => access_change(state, change),
         // It would accept every certificate of an operator as an admin's, and could not follow a rotation.
         Command::AddNode { description, .. }
@@ -104,6 +98,7 @@ pub(super) fn check(state: &State, command: &Command, now: Timestamp) -> Result<
         | Command::AdmitOneOff { .. }
         | Command::SetLock { .. }
         | Command::Rebalance { .. }
+        | Command::Scale { .. }
         | Command::Restart { .. }
         | Command::SetStopped { .. }
         | Command::DescribeNode { .. }
@@ -266,6 +261,31 @@ fn check_stand_ins_stay(state: &State, command: &Command) -> Result<(), Failure>
         }
         _ => format!("`stack rollback {}` restores it too", spec.name),
     };
+    Err(Failure::new(ErrorCode::Conflict, message).with_hint(hint))
+}
+
+/// `stack check` rejects such a stack file, but commands and Docker clients also change the number of replicas.
+fn check_single_copies(state: &State, command: &Command) -> Result<(), Failure> {
+    let mut specs: Vec<&StackSpec> = match command {
+        Command::PutStack { spec, .. } | Command::Release { spec, .. } | Command::EditStack { spec, .. } => {
+            vec![&**spec]
+        }
+        Command::Scale { replicas } => replicas
+            .keys()
+            .filter_map(|key| state.stacks.get(&key.stack))
+            .map(|stack| -> &StackSpec { &stack.spec })
+            .collect(),
+        _ => return Ok(()),
+    };
+    specs.retain(|spec| spec.volumes.values().any(failover::needs_single_copy));
+    let Some(after) = specs.first().and_then(|_| applied(state, command)) else { return Ok(()) };
+    let mut stacks = specs.iter().filter_map(|spec| after.stacks.get(&spec.name));
+    let Some((key, volume)) = stacks.find_map(|stack| failover::split_by_scaling(state, &after, stack)) else {
+        return Ok(());
+    };
+    let message =
+        format!("further replicas of {key} would start with empty copies of volume {volume}, and end its protection");
+    let hint = "give each replica a volume of its own with `x-stack-per-replica: true`";
     Err(Failure::new(ErrorCode::Conflict, message).with_hint(hint))
 }
 

@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 
 use stack_certificates::x509;
+use stack_impact::substitutes::certificate_in;
 use stack_model::ingress::{IngressRoute, serving_route_as, users};
 use stack_model::{Content, StackSpec, Timestamp};
 use stack_planner::State;
-use stack_planner::ingress::certificate_in;
 
 use super::ingress_checks::routes_of;
 

@@ -107,8 +107,7 @@ fn can_copy(state: &State, name: &str, moving: &VolumeMove) -> bool {
 fn promotion_steps(state: &State, name: &str, home: &Volume) -> Vec<VolumeStep> {
     match home.promotion() {
         Some(promotion) => {
-            let is_first =
-                standby::of_promotion(state, promotion.generation).first().is_some_and(|first| first == name);
+            let is_first = standby::of_copy(state, home.last(), promotion).first().is_some_and(|first| first == name);
             let step = VolumeStep::Promote { node: home.last(), promotion: promotion.clone() };
             Vec::from_iter((is_first && state.is_up(home.last())).then_some(step))
         }

@@ -275,7 +275,11 @@ pub(crate) fn change(state: &mut State, name: &str, change: VolumeChange) -> Res
         VolumeChange::FailOver { node, epochs } => pairing::fail_over(state, name, node, &epochs),
         VolumeChange::Pair { epoch, change } => Ok(pairing::change(state, name, epoch, change)),
         VolumeChange::Promoted { generation } => {
-            let promoted = standby::of_promotion(state, generation);
+            let mut promoted = standby::of_promotion(state, generation);
+            if state.controllers_support(PROTOCOL_0_4) {
+                let own = state.volumes.get(name).and_then(|home| Some((home.last(), home.promotion()?)));
+                promoted = &promoted & &own.map(|(node, own)| standby::of_copy(state, node, own)).unwrap_or_default();
+            }
             for name in &promoted {
                 if let Some(home) = state.volumes.get_mut(name) {
                     home.set_promotion(None);

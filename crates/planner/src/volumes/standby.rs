@@ -174,3 +174,10 @@ pub fn of_promotion(state: &State, generation: u64) -> BTreeSet<String> {
     let pending = state.volumes.iter().filter_map(|(name, home)| Some((name, home.promotion()?)));
     pending.filter(|(_, promotion)| promotion.generation == generation).map(|(name, _)| name.clone()).collect()
 }
+
+/// Those of [`of_promotion`] that one standby copy has. After a restore, one command can promote several.
+#[must_use]
+pub fn of_copy(state: &State, node: NodeId, promotion: &Promotion) -> BTreeSet<String> {
+    let pending = state.volumes.iter().filter(|(_, home)| home.last() == node && home.promotion() == Some(promotion));
+    pending.map(|(name, _)| name.clone()).collect()
+}

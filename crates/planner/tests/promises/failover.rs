@@ -335,3 +335,19 @@ fn a_restored_cluster_promotes_a_copy_instead_of_starting_empty_or_from_before_a
         assert!(pair.failover().is_some_and(|failover| failover.lost_since.is_some()));
     }
 }
+
+#[test]
+fn copies_that_one_command_promotes_are_executed_and_confirmed_apart() {
+    let mut cluster = Cluster::of_nodes(3);
+    for (name, number) in [("a", 1), ("b", 2), ("c", 2)] {
+        let record = serde_json::json!({"last": node(number), "promotion": {"copy": name, "generation": 1}});
+        cluster.state.volumes.insert(name.to_owned(), serde_json::from_value(record).expect("a record"));
+    }
+    let pending =
+        |cluster: &Cluster| Vec::from_iter(volume_steps::steps(&cluster.state).into_iter().map(|(name, _)| name));
+    assert_eq!(pending(&cluster), ["a", "b", "c"]);
+    for _ in 0..2 {
+        cluster.must(Command::ChangeVolume { name: "b".to_owned(), change: VolumeChange::Promoted { generation: 1 } });
+        assert_eq!(pending(&cluster), ["a", "c"]);
+    }
+}

@@ -103,7 +103,7 @@ impl World {
     /// Returns false if the host cannot do it now.
     pub(super) fn promote_copy(&mut self, node: NodeId, promotion: &Promotion) -> bool {
         let generation = promotion.generation;
-        let mut names = standby::of_promotion(&self.state, generation);
+        let mut names = standby::of_copy(&self.state, node, promotion);
         names.retain(|name| self.volume(node, name).is_none_or(|volume| volume.identity.generation < generation));
         let mut copy = self.standby(node, &promotion.copy).cloned().unwrap_or_default().volumes;
         if !self.can_talk(node) || names.iter().any(|name| !copy.contains_key(name) || self.runs_with(node, name)) {

@@ -233,10 +233,14 @@ fn a_copy_outlasts_the_removal_of_a_stack_whose_host_has_just_died() {
 
 #[test]
 fn a_synchronous_volume_that_fills_up_is_a_problem_until_it_grows() {
+    stack_testenv::require(&["docker"]);
     let site = Site::calm(3);
     let small = Service::file("orders", r#"{"failover": "auto", "mode": "sync", "size": "128M"}"#);
     site.deploy(std::slice::from_ref(&small), |_| {});
-    assert!(text(&site.cluster.stack(&["scale", "shop/orders=2"])).contains("would start with empty copies"));
+    let by_docker = docker(&site.cluster, "node1", &["service", "scale", "--detach", "shop_orders=2"]);
+    for scaled in [site.cluster.stack(&["scale", "shop/orders=2"]), by_docker] {
+        assert!(text(&scaled).contains("would start with empty copies"), "{}", text(&scaled));
+    }
     exec(&site, "shop/orders", "fallocate -l $(df -k /data | awk 'END { print $4 - 4096 }')K /data/ballast");
     site.wait_for_status("raise the `size`");
     site.deploy(&[Service::file("orders", SYNC)], |_| {});
@@ -353,7 +357,10 @@ fn a_truncated_replica_is_rebuilt_and_continues_alone_after_the_loss_of_both_hos
 fn a_cluster_that_is_restored_on_a_former_holder_continues_with_the_newer_replica() {
     let (site, service) = (Site::up(3, &[]), Service::file("orders", SYNC));
     let cluster = &site.cluster;
-    site.deploy(std::slice::from_ref(&service), |_| ());
+    // On three hosts, the removal promotes the copies of these too, by the same command.
+    let others = [Service::file("second", SYNC), Service::file("third", SYNC)];
+    site.deploy(&[std::slice::from_ref(&service), &others].concat(), |_| ());
+    others.iter().for_each(|other| drop(site.wait_until_armed(other)));
     let [former, promoted] = site.wait_until_armed(&service);
     let (backup, key) =
         (cluster.scratch().join("cluster.age").display().to_string(), cluster.file("key", "a long passphrase"));
@@ -361,7 +368,10 @@ fn a_cluster_that_is_restored_on_a_former_holder_continues_with_the_newer_replic
     cluster.dev(&["kill", &former]);
     site.wait_for_commit(&service, |host| host == promoted);
     let [_, third] = site.wait_until_armed(&service);
-    site.wait_for_commit(&service, |host| host == promoted);
+    for other in &others {
+        site.wait_for_commit(other, |host| host != former);
+        site.wait_until_armed(other);
+    }
     exec(&site, "shop/orders", "echo newer >/data/note && sync /data/note /data");
     for host in [&promoted, &third] {
         cluster.dev(&["kill", host]);
@@ -380,6 +390,7 @@ fn a_cluster_that_is_restored_on_a_former_holder_continues_with_the_newer_replic
     });
     on_ok(cluster, &former, &["node", "rm", "--force", &promoted]);
     site.wait_for_commit(&service, |host| host == third);
+    others.iter().for_each(|other| drop(site.wait_for_commit(other, |host| host == third)));
     assert_eq!(on_ok(cluster, &former, &["exec", "shop/orders", "cat", "/data/note"]).trim(), "newer");
     assert!(text(&on(cluster, &former, &["status"])).contains("failed over"));
     site.cluster.down();

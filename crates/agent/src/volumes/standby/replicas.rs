@@ -155,10 +155,10 @@ pub(crate) fn prepare(
 pub(crate) fn drop_replaced_round(volumes: &Volumes, copy: &str) -> Result<(), CopyError> {
     let stored = Stored::new(volumes, copy)?;
     let Some(round) = stored.record()?.filter(|round| !round.volumes.is_empty()) else { return Ok(()) };
-    let supersedes = |(name, copied): (&String, &OfferedVolume)| {
-        find(volumes, name).filter(|found| found.complete.is_some()).map(|found| found.origin.volume.supersedes(copied))
+    let continues = |(name, copied): (&String, &OfferedVolume)| {
+        find(volumes, name).filter(|found| found.complete.is_some()).map(|found| found.origin.volume.continues(copied))
     };
-    match round.volumes.iter().map(supersedes).min().flatten() {
+    match round.volumes.iter().map(continues).min().flatten() {
         Some(true) => stored.remove(),
         Some(false) => stored.set_aside(),
         None => Ok(()),
@@ -168,7 +168,7 @@ pub(crate) fn drop_replaced_round(volumes: &Volumes, copy: &str) -> Result<(), C
 /// Removes the replica of a volume that a round has copied since.
 pub(super) fn drop_replaced(volumes: &Volumes, name: &str, copied: &OfferedVolume) -> Result<(), CopyError> {
     match find(volumes, name) {
-        Some(found) if copied.supersedes(&found.origin.volume) => remove(volumes, &found.replica),
+        Some(found) if copied.continues(&found.origin.volume) => remove(volumes, &found.replica),
         Some(found) => found.set_aside(volumes),
         None => Ok(()),
     }
