@@ -903,22 +903,3 @@ fn after_a_restore_an_unstarted_task_waits_for_hosts_that_may_have_newer_data() 
     cluster.settle_over_time();
     assert!(cluster.all_run_image("shop/db", "db:2") && cluster.ready("shop/db") == 1);
 }
-
-#[test]
-fn a_record_of_an_earlier_release_is_stored_as_it_was() {
-    let [a, b, c, d] = [1, 2, 3, 4].map(|number| stack_model::NodeId::from_bits(number).to_string());
-    let stored = serde_json::json!({
-        "last": b,
-        "replicas": {"1": a, "2": b},
-        "services": {"shop/db": a},
-        "identities": {&a: {"id": "x", "generation": 5}, &c: {"id": "y", "generation": 3}},
-        "moving": {"from": a, "to": d, "generation": 9, "since": 7, "transfer": "pre_copy"},
-        "outdated": {&d: 4},
-        "promotion": {"copy": "shop_rows", "generation": 8},
-        "superseded": {&c: 7},
-    });
-    let volume: stack_planner::volumes::Volume = serde_json::from_value(stored.clone()).expect("a record");
-    assert_eq!(volume.copies().count(), 6);
-    assert_eq!((volume.node_of_replica(1).map(|node| node.to_string()), volume.nodes().len()), (Some(a), 2));
-    assert_eq!(serde_json::to_value(volume).expect("JSON"), stored);
-}

@@ -61,6 +61,7 @@ mod sidecars;
 mod standalone;
 mod standby;
 mod storage_changes;
+mod stored_volumes;
 mod subnets;
 mod successors;
 mod surplus_tasks;
