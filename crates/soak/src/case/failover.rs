@@ -22,6 +22,11 @@ impl Case {
                 let action = Action::Deploy { edit: Some(Edit::SwitchStandbyMode), flag: None };
                 case.steps.insert(random.below(case.steps.len()), Step { action, pace: Pace::Settle });
             }
+            for _ in 0..random.pick(&[0, 1, 1, 2]) {
+                // Before the first fault or after the last repair, because a drill is rejected while a host is down.
+                let at = random.pick(&[0, case.steps.len()]);
+                case.steps.insert(at, Step { action: Action::Failover { volume: random.index() }, pace: Pace::Settle });
+            }
             return case;
         }
     }
