@@ -227,6 +227,9 @@ pub async fn recover(session: &Session, yes: bool) -> Result<(), Failure> {
     output::warning(
         "changes that this copy lacks are lost, also revocations: repeat them, and deploy the current files",
     );
+    output::warning(
+        "a volume that has moved or failed over since then runs on its former copy until the host of the newer one reports",
+    );
     if !yes && !prompt::is_confirmed(question, "`stack cluster recover --yes` skips the confirmation")? {
         return Err(Failure::new(ExitCode::Failed, "nothing was changed"));
     }
