@@ -229,3 +229,23 @@ pub struct FlushRequest {
     /// The epoch of the replica that must have all data afterwards.
     pub epoch: u64,
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn volume(id: &str, generation: u64, sent_rounds: (u64, u64)) -> OfferedVolume {
+        let identity = VolumeIdentity { id: Some(id.to_owned()), generation };
+        OfferedVolume { identity, labels: BTreeMap::new(), sent_rounds: Some(sent_rounds) }
+    }
+
+    #[test]
+    fn a_copy_is_overwritten_only_by_the_same_or_later_data() {
+        let copied = volume("a", 20, (20, 3));
+        assert!(copied.supersedes(&copied) && volume("a", 30, (20, 4)).supersedes(&copied));
+        assert!(!volume("b", 30, (30, 9)).supersedes(&copied), "another volume");
+        assert!(!volume("a", 20, (20, 2)).supersedes(&copied), "a disk that was rolled back");
+        let former_holder = volume("a", 40, (10, 9));
+        assert!(!former_holder.supersedes(&copied) && !former_holder.continues(&copied), "it has missed a promotion");
+    }
+}
