@@ -11,8 +11,9 @@ use std::time::{Duration, Instant};
 
 use rand::RngExt as _;
 use serde_json::json;
+use stack_impact::assignment;
 use stack_model::{Digest, NodeDescription, NodeId, NodeRole, Phase, Readiness, Report, TaskStatus, Timestamp};
-use stack_planner::{Command, Entry, Ids, Planner, State, apply, assignment};
+use stack_planner::{Command, Entry, Ids, Planner, State, apply};
 
 const SIZES: [&str; 5] = ["100,2000", "200,10000", "1000,20000", "5000,50000", "10000,1000000"];
 const REPLICAS: u32 = 100;

@@ -121,6 +121,15 @@ pub fn due_from(state: &State, node: NodeId, now: Timestamp) -> Option<(String, 
     own.find_map(|group| check(state, &group, now).ok().map(|successor| (group.name, successor)))
 }
 
+/// Whether a promotion has superseded this data, and the tasks of its volume do not get ready. The promoted copy may be damaged.
+#[must_use]
+pub fn awaits_successor(state: &State, name: &str) -> bool {
+    name.rsplit_once(".superseded-").is_some_and(|(original, _)| {
+        let readiness = volumes::tasks(state, original).filter(|task| task.is_active()).map(|task| task.status.ready);
+        readiness.max() == Some(false)
+    })
+}
+
 /// Whether a volume has settings that only a single copy can have.
 #[must_use]
 pub fn needs_single_copy(volume: &VolumeSpec) -> bool {
@@ -128,15 +137,19 @@ pub fn needs_single_copy(volume: &VolumeSpec) -> bool {
 }
 
 /// A service that has grown, and a volume of [`needs_single_copy`] of which its further replicas would get empty copies. The replicas of
-/// services that share a volume stay on its host.
+/// services that share a volume stay on its host, unless one of them asks for several hosts.
 #[must_use]
 pub fn split_by_scaling<'a>(before: &State, after: &'a State, stack: &'a Stack) -> Option<(&'a ServiceKey, String)> {
     let slots = |state: &State, key| state.services.get(key).and_then(|one| one.spec.mode.slots()).unwrap_or(0).max(1);
     let mut grown = after.services_of(&stack.spec.name).filter(|(key, _)| slots(after, *key) > slots(before, *key));
+    let is_split = |name: &str| {
+        let users = copies::deployed_users(after, name);
+        users.len() == 1 || users.iter().any(|(_, user, _)| user.spec.is_spread())
+    };
     grown.find_map(|(key, service)| {
         let single = declared(stack, service).filter(|volume| needs_single_copy(volume.settings));
         let mut names = single.filter_map(|volume| volume.mounted.name_for(Slot::Replica(1)));
-        names.find(|name| copies::deployed_users(after, name).len() == 1).map(|name| (key, name.into_owned()))
+        names.find(|name| is_split(name)).map(|name| (key, name.into_owned()))
     })
 }
 

@@ -1,5 +1,6 @@
 //! Pure. What a change of the state affects. Nothing here is replicated, so a correction needs no protocol gate.
 
+mod assignment;
 pub mod backends;
 pub mod backup_schedules;
 pub mod backups;
@@ -37,4 +38,5 @@ pub mod substitutes;
 pub mod trust_patterns;
 pub mod watchers;
 
+pub use assignment::assignment;
 pub use network_document::network_document;

@@ -1,8 +1,7 @@
 //! Pure. The deterministic core of the controllers.
 //!
-//! [`apply`](apply()) is the replicated state machine, [`plan`](plan()) makes the leader's decisions from a snapshot,
-//! [`assignment`](assignment()) is the view of one node. Time, ids and randomness are arguments, so the same entries lead to the
-//! same state on every controller and in tests.
+//! [`apply`](apply()) is the replicated state machine, [`plan`](plan()) makes the leader's decisions from a snapshot.
+//! Time, ids and randomness are arguments, so the same entries lead to the same state on every controller and in tests.
 
 pub mod access;
 pub mod alerts;
@@ -26,14 +25,14 @@ mod shared_map;
 pub mod state;
 mod stored_service;
 mod stored_state;
-pub mod views;
 pub mod volumes;
 
 pub use apply::{Applied, apply, is_changed};
 pub use command::{Change, ClusterIdentity, Command, Entry, NewTask, Plan, Secret};
+pub use networks::Network;
+pub use networks::draining::is_acknowledgement_awaited;
 pub use networks::encryption::acknowledged_announcement;
 pub use networks::standalone::{Admission, DeclarationId, StandaloneContainer, are_as_declared, attachment_responses};
-pub use networks::{Network, is_acknowledgement_awaited};
 pub use plan::incremental::Planner;
 pub use plan::{Ids, plan};
 pub use rejected::Rejected;
@@ -43,4 +42,3 @@ pub use rollout::{HISTORY, desired_slots, is_current};
 pub use schedule::{is_full, matches_constraints};
 pub use shared_map::SharedMap;
 pub use state::{ControllerMember, PreviousVersion, Service, Stack, State, StoredFile, Unplaced};
-pub use views::assignment::assignment;

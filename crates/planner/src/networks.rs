@@ -6,6 +6,7 @@
 
 pub(crate) mod adoption;
 pub mod dns_names;
+pub(crate) mod draining;
 pub mod encryption;
 mod index;
 pub mod ports;
@@ -26,7 +27,7 @@ use stack_model::spec::{
     NetworkAttachment, NetworkMode, NetworkSpec, PublishMode, PublishedPort, ServiceSpec, StackSpec,
 };
 use stack_model::swarm::NAMESPACE;
-use stack_model::{AssignedNetwork, Node, NodeId, Readiness, ServiceKey, StackName, Task, TaskId, TaskSpec};
+use stack_model::{AssignedNetwork, Node, NodeId, ServiceKey, StackName, Task, TaskId, TaskSpec};
 
 pub(crate) use self::index::NetworkIndex;
 use self::publishing::{former_ports, published};
@@ -784,7 +785,8 @@ pub(crate) fn remove_standalone(state: &mut State, name: &str) -> Result<(), Rej
 }
 
 /// A host's networks, in the form used by its assignment.
-pub(crate) fn assigned(state: &State, node: NodeId) -> BTreeMap<String, AssignedNetwork> {
+#[must_use]
+pub fn assigned(state: &State, node: NodeId) -> BTreeMap<String, AssignedNetwork> {
     let one = |(name, network): (&String, &Network)| {
         let number = network.hosts.get(&node)?;
         let assigned = AssignedNetwork {
@@ -799,35 +801,4 @@ pub(crate) fn assigned(state: &State, node: NodeId) -> BTreeMap<String, Assigned
         Some((name.clone(), assigned))
     };
     networks_of(state, node).filter_map(one).collect()
-}
-
-/// Whether every host that could send new connections to a draining task has acknowledged the change. Hosts that are
-/// down are not waited for.
-pub(crate) fn is_drained(state: &State, task: &Task) -> bool {
-    let Some(draining) = task.draining else { return true };
-    let names = task.spec.with_sidecars().flat_map(|spec| spec.networks.keys());
-    names.filter_map(|name| state.networks.get(name)).all(|network| {
-        network
-            .hosts
-            .keys()
-            .filter_map(|node| state.nodes.get(node))
-            .all(|node| node.readiness == Readiness::Down || node.networks_applied >= draining.revision)
-    })
-}
-
-/// Whether anything is waiting for the node to apply its network documents up to `revision`. The leader checks this
-/// before writing an acknowledgement to the log.
-#[must_use]
-pub fn is_acknowledgement_awaited(state: &State, node: NodeId, revision: u64) -> bool {
-    let Some(applied) = state.nodes.get(&node).map(|node| node.networks_applied) else { return false };
-    let is_drained = state
-        .draining()
-        .any(|task| task.draining.is_some_and(|draining| draining.revision > applied && draining.revision <= revision));
-    let has_caught_up = state.stale_hosts.get(&node).is_some_and(|since| applied < *since && *since <= revision);
-    is_drained || has_caught_up || encryption::is_awaited(state, node, applied, revision)
-}
-
-/// Whether hosts may be sending the task new connections, so that it must drain before it stops.
-pub(crate) fn must_drain(task: &Task) -> bool {
-    task.status.ready && !task.addresses.is_empty()
 }

@@ -144,7 +144,7 @@ fn plan_cluster(state: &State, now: Timestamp, plan: &mut Plan) {
     for task in state.draining().filter(|task| !forgotten.contains(&task.id) && task.spec.container.sidecar.is_none()) {
         let Some(draining) = task.draining else { continue };
         let at = draining.since + Draining::ACKNOWLEDGEMENT_TIMEOUT;
-        if at <= now || networks::is_drained(state, task) {
+        if at <= now || networks::draining::may_stop(state, task, now) {
             plan.changes.push(Change::ReleaseTask { task: task.id });
         } else {
             plan.wake(at);

@@ -2,7 +2,7 @@
 //! injection.
 //!
 //! The code under test is real: [`apply`](stack_planner::apply()), [`plan`](stack_planner::plan()),
-//! [`assignment`](stack_planner::assignment()), the [steps of the leader](stack_leader) and the agent's
+//! [`assignment`](stack_impact::assignment()), the [steps of the leader](stack_leader) and the agent's
 //! [`pass`](stack_agent::pass()). The rest is modelled: a leader whose plans may be stale, heartbeats, messages that are late, lost, duplicated or reordered, and disks that
 //! survive crashes.
 //!

@@ -159,7 +159,7 @@ pub async fn assignment(context: &Context, query: AssignmentQuery) -> Result<Ass
         return Ok(AssignmentResponse { assignment: None, reconcile: false });
     };
     let reconcile = state.is_pending(query.node);
-    let assignment = (!reconcile).then(|| with_dependencies(&state, stack_planner::assignment(&state, query.node)));
+    let assignment = (!reconcile).then(|| with_dependencies(&state, stack_impact::assignment(&state, query.node)));
     Ok(AssignmentResponse { assignment, reconcile })
 }
 

@@ -320,14 +320,6 @@ pub async fn inspect(context: &Context, name: String) -> Result<VolumeDetail, Fa
     })
 }
 
-/// Whether a promotion has superseded this data, and the tasks of its volume do not get ready. The promoted copy may be damaged.
-fn awaits_successor(state: &stack_planner::State, name: &str) -> bool {
-    name.rsplit_once(".superseded-").is_some_and(|(original, _)| {
-        let readiness = tasks(state, original).filter(|task| task.is_active()).map(|task| task.status.ready);
-        readiness.max() == Some(false)
-    })
-}
-
 /// Lists unused volumes: those that belong to no service and that no container on the host needs. Data that a service has left
 /// behind is not among them.
 pub async fn unused(context: &Context) -> Result<Vec<UnusedVolumeView>, Failure> {
@@ -351,7 +343,7 @@ pub async fn unused(context: &Context) -> Result<Vec<UnusedVolumeView>, Failure>
                 || tasks(&state, &volume.name).next().is_some()
                 || stack_impact::host_volumes::may_be_mounted(&state, &volume.name);
             let is_moving = state.volumes.get(&volume.name).is_some_and(|found| found.moving().is_some());
-            let is_needed = is_needed || awaits_successor(&state, &volume.name);
+            let is_needed = is_needed || stack_impact::failover::awaits_successor(&state, &volume.name);
             if !is_needed && !is_of_stack && !is_moving && !reported.contains(volume.name.as_str()) {
                 unused.push(UnusedVolumeView {
                     name: volume.name,

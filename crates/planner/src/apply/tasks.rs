@@ -249,7 +249,7 @@ pub(crate) fn stop_task(state: &mut State, id: TaskId) -> bool {
     let Some(task) = state.tasks.get_mut(&id) else { return false };
     task.desired = DesiredState::Stopped;
     task.request = request;
-    if networks::must_drain(task) {
+    if networks::draining::must_drain(task) {
         let draining = Draining { revision: state.revision, since: state.time };
         state.set_draining(id, Some(draining));
     }

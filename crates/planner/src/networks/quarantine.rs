@@ -7,7 +7,8 @@ use serde::{Deserialize, Serialize};
 use stack_model::node::PROTOCOL_0_4;
 use stack_model::{Milliseconds, NodeId, Readiness, ServiceKey, Task, TaskId, Timestamp};
 
-use super::{Network, is_drained, networks_of};
+use super::draining::is_drained;
+use super::{Network, networks_of};
 use crate::shared_map::sides;
 use crate::state::State;
 

@@ -165,7 +165,8 @@ pub(crate) fn record(state: &mut State, node: NodeId) {
 }
 
 /// See [`stack_model::Assignment::unattached_volumes`].
-pub(crate) fn unattached(state: &State, node: NodeId) -> BTreeMap<String, AnonymousVolume> {
+#[must_use]
+pub fn unattached(state: &State, node: NodeId) -> BTreeMap<String, AnonymousVolume> {
     let reported = state.inventories.get(&node).filter(|_| state.supports(node, stack_model::node::PROTOCOL_0_4));
     let unattached = reported.into_iter().flatten().filter_map(|(name, copy)| {
         let volume = state.volumes.get(name).filter(|volume| volume.is_on(node))?;

@@ -9,7 +9,7 @@ use super::first_writes::is_late;
 use super::groups::{self, Member};
 use super::location::{self, Anchor, Hold};
 use super::mounts::{Access, accesses, services, versions};
-use super::{anonymous, apart, copies};
+use super::{anonymous, apart, copies, standby};
 use crate::names::node_name;
 use crate::rejected::Rejected;
 use crate::schedule::{self, Hints, Scheduler, TaskRequest};
@@ -232,8 +232,10 @@ fn target(
             || scheduler.problem_of_all(state, &requests, *node).is_some()
     };
     let avoid: Vec<NodeId> = state.nodes.keys().copied().filter(is_unfit).collect();
+    // The host of a standby copy needs only the last changes.
+    let home = load.volumes.iter().flat_map(|name| standby::copies(state, name)).map(|copy| copy.node).next();
     let best = match requests.first() {
-        Some(first) => scheduler.choose(state, *first, Hints { avoid: &avoid, ..Hints::default() }).ok(),
+        Some(first) => scheduler.choose(state, *first, Hints { avoid: &avoid, home, only: None }).ok(),
         // Unused volumes all go to the same node, which is likely to suit their former services.
         None => {
             let old = state.nodes.get(&from);

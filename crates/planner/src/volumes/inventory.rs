@@ -424,7 +424,8 @@ pub fn of_volume<'a, T>(
 
 /// The volumes on a node that hold data of deployed services, also copies that those no longer mount. `None` if the node does not
 /// support inventories.
-pub(crate) fn kept(state: &State, node: NodeId) -> Option<BTreeSet<String>> {
+#[must_use]
+pub fn kept(state: &State, node: NodeId) -> Option<BTreeSet<String>> {
     is_reporting(state, node).then(|| {
         let (mut kept, keeps_stranded) = (BTreeSet::new(), state.controllers_support(PROTOCOL_0_4));
         let reported = state.inventories.get(&node);

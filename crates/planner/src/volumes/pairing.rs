@@ -95,7 +95,8 @@ pub(super) fn fail_over(
 }
 
 /// A node's part in the pairings.
-pub(crate) fn assigned(state: &State, node: NodeId) -> Pairings {
+#[must_use]
+pub fn assigned(state: &State, node: NodeId) -> Pairings {
     let mut assigned = Pairings::default();
     for (name, volume) in state.volumes.iter().filter(|(_, one)| one.replication.is_some()) {
         if !state.supports(node, PROTOCOL_0_4) {

@@ -67,7 +67,7 @@ fn a_copy_that_a_replica_has_left_is_kept_and_reported() {
         (Some(CopyState::Kept(KeptReason::Stranded)), vec!["shop_x"])
     );
     assert_eq!(removal::loss(&cluster.state, node(first)).volumes, ["shop_x"]);
-    assert_eq!(stack_planner::assignment(&cluster.state, node(first)).kept_volumes, Some(["shop_x".to_owned()].into()));
+    assert_eq!(stack_impact::assignment(&cluster.state, node(first)).kept_volumes, Some(["shop_x".to_owned()].into()));
 
     cluster.scale("shop/db", 0);
     cluster.settle_over_time();
@@ -310,13 +310,13 @@ fn a_host_learns_the_mount_of_an_anonymous_volume_that_has_moved_there() {
     let to = number_of(&cluster, "shop/db");
     let (before, generation) = (cluster.state.generations[&node(to)], cluster.state.revision);
     report(&mut cluster, to, holding(to, "own", generation));
-    let assignment = stack_planner::assignment(&cluster.state, node(to));
+    let assignment = stack_impact::assignment(&cluster.state, node(to));
     assert_eq!(
         (assignment.unattached_volumes["own"].mount.path.as_str(), assignment.generation > before),
         ("/data", true)
     );
     report(&mut cluster, to, Inventory { anonymous: assignment.unattached_volumes, ..holding(to, "own", generation) });
-    assert!(stack_planner::assignment(&cluster.state, node(to)).unattached_volumes.is_empty());
+    assert!(stack_impact::assignment(&cluster.state, node(to)).unattached_volumes.is_empty());
 }
 
 #[test]
@@ -441,7 +441,7 @@ fn restored() -> Cluster {
 
 /// The first report of a node after a restore.
 fn reconcile(cluster: &mut Cluster, number: u64, inventory: Inventory) {
-    let assignment = stack_planner::assignment(&cluster.state, node(number));
+    let assignment = stack_impact::assignment(&cluster.state, node(number));
     let (generation, inventory) = (assignment.generation, Some(inventory));
     let report = Report { node: node(number), generation, tasks: BTreeMap::new(), inventory };
     cluster.must(Command::Reconcile { host: Box::new(HostState { assignment, services: BTreeMap::new(), report }) });
@@ -454,7 +454,7 @@ fn after_a_recovery_a_relative_mount_that_may_have_moved_is_named() {
     let mut cluster = deployed(spec);
     let (home, now) = (number_of(&cluster, "shop/db"), cluster.state.time);
     stack_planner::apply::recovery::recover_without_controllers(&mut cluster.state, now, None);
-    let mut assignment = stack_planner::assignment(&cluster.state, node(home));
+    let mut assignment = stack_impact::assignment(&cluster.state, node(home));
     assignment.tasks.clear();
     let (generation, inventory) = (assignment.generation, Some(Inventory::default()));
     let report = Report { node: node(home), generation, tasks: BTreeMap::new(), inventory };

@@ -2,13 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use stack_impact::assignment;
 use stack_model::inventory::{Inventory, VolumeIdentity};
 use stack_model::spec::MountSource;
 use stack_model::{DesiredState, HostState, NodeId, Phase, Report, Task, TaskStatus};
 use stack_planner::apply::recovery::recover_without_controllers;
 use stack_planner::plan::volume_steps::{VolumeStep, steps};
 use stack_planner::volumes::moves::{Transfer, VolumeChange};
-use stack_planner::{Command, State, assignment};
+use stack_planner::{Command, State};
 use stack_testkit::cluster::{Cluster, node};
 
 #[derive(Debug, Clone)]

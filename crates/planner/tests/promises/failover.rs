@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use stack_impact::failover::status;
+use stack_impact::failover::{awaits_successor, split_by_scaling, status};
 use stack_leader::failover::{Arbiter, extend};
 use stack_leader::standby::{FullDisks, targets};
 use stack_leader::{Decision, Now};
@@ -15,9 +15,9 @@ use stack_planner::apply::recovery::recover_without_controllers;
 use stack_planner::plan::volume_steps::{self, VolumeStep};
 use stack_planner::state::ControllerMember;
 use stack_planner::volumes::moves::VolumeChange;
-use stack_planner::volumes::{copies, pairing};
+use stack_planner::volumes::{carrying, copies, pairing};
 use stack_testkit::cluster::{Cluster, node};
-use stack_testkit::specs::service;
+use stack_testkit::specs::{key, service, stack_name};
 
 use crate::moves::{number_of, with_volumes};
 
@@ -350,4 +350,44 @@ fn copies_that_one_command_promotes_are_executed_and_confirmed_apart() {
         cluster.must(Command::ChangeVolume { name: "b".to_owned(), change: VolumeChange::Promoted { generation: 1 } });
         assert_eq!(pending(&cluster), ["a", "c"]);
     }
+}
+
+#[test]
+fn a_move_without_a_target_prefers_the_standby_host() {
+    let mut pair = Pair::new(None);
+    // The third host would win by its load.
+    pair.cluster.label(pair.standby, "busy", "yes");
+    let busy = service("web").replicas(3).only_where("node.labels.busy", "yes");
+    pair.cluster.deploy(stack_testkit::specs::stack("other", [("web", busy)]));
+    pair.cluster.decide();
+    assert_eq!(pair.cluster.active("other/web").len(), 3);
+    assert_eq!(carrying::plan_move(&pair.cluster.state, VOLUME, None).map(|one| one.to), Ok(node(pair.standby)));
+}
+
+#[test]
+fn a_shared_volume_is_split_only_by_replicas_that_ask_for_several_hosts() {
+    for (db, is_split) in [(service("db"), false), (service("db").at_most_per_node(1), true)] {
+        let standby =
+            StandbySpec { auto_failover: true, ..StandbySpec::rounds(Milliseconds(1000), Milliseconds(1000)) };
+        let mut spec = with_volumes(db, &["rows"], &VolumeSpec { standby: Some(standby), ..VolumeSpec::default() });
+        spec.services.insert(key("shop/reader").service, spec.services[&key("shop/db").service].clone());
+        let mut cluster = Cluster::of_nodes(3);
+        cluster.deploy(spec);
+        cluster.settle_over_time();
+        let before = cluster.state.clone();
+        cluster.scale("shop/db", 2);
+        let stack = &cluster.state.stacks[&stack_name("shop")];
+        assert_eq!(split_by_scaling(&before, &cluster.state, stack).is_some(), is_split);
+    }
+}
+
+#[test]
+fn superseded_data_is_no_candidate_for_a_prune_while_no_task_is_ready() {
+    let Pair { mut cluster, .. } = Pair::new(None);
+    let superseded = format!("{VOLUME}.superseded-20270108T120000Z");
+    assert!(!awaits_successor(&cluster.state, &superseded));
+    let task = cluster.active("shop/db")[0].id;
+    cluster.say(task, |status| status.ready = false);
+    assert!(awaits_successor(&cluster.state, &superseded));
+    assert!(!awaits_successor(&cluster.state, "shop_other.superseded-20270108T120000Z"));
 }

@@ -1,9 +1,10 @@
 //! Secrets and configs: tasks keep their content, only their hosts receive it, and unused content is deleted.
 
+use stack_impact::assignment;
 use stack_model::{
     Content, ContentId, Contents, DesiredState, FileKind, FileReference, Phase, SharedFile, StackSpec, Task,
 };
-use stack_planner::{Command, Rejected, assignment};
+use stack_planner::{Command, Rejected};
 use stack_testkit::cluster::Cluster;
 use stack_testkit::specs::{service, stack};
 

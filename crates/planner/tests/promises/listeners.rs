@@ -320,7 +320,7 @@ fn a_failed_task_yields_to_the_old_version_if_a_restore_has_lost_that() {
         (cluster.state.clone(), cluster.active("app/web").into_iter().find(|task| task.status.ready).unwrap());
     stack_planner::apply::recovery::recover_without_controllers(&mut cluster.state, cluster.now, None);
     for &node in lost.nodes.keys() {
-        let mut assignment = stack_planner::assignment(&lost, node);
+        let mut assignment = stack_impact::assignment(&lost, node);
         assignment.tasks.remove(&old.id);
         let tasks = assignment.tasks.keys().map(|id| (*id, lost.tasks[id].status.clone())).collect();
         let report = stack_model::Report { node, generation: assignment.generation, tasks, inventory: None };

@@ -3,12 +3,14 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use stack_impact::network_document;
+use stack_impact::{assignment, network_document};
+use stack_model::alert::Suspicion;
 use stack_model::spec::{EndpointMode, NetworkAttachment, NetworkSpec};
 use stack_model::{
     Availability, DesiredState, Draining, EndpointState, NetworkDocument, NodeDescription, Readiness, StackSpec, Task,
 };
-use stack_planner::{Change, Command, Rejected, assignment};
+use stack_planner::alerts::{AlertChange, Observations};
+use stack_planner::{Change, Command, Rejected};
 use stack_testkit::cluster::{Cluster, GIB, node};
 use stack_testkit::specs::{Service, key, service, stack, stack_name};
 
@@ -161,6 +163,24 @@ fn a_ready_task_stops_only_after_every_host_acknowledges_the_drain() {
     cluster.must(Command::AcknowledgeNetworks { node: node(3), revision });
     cluster.decide();
     assert_eq!(reported(&cluster), DesiredState::Stopped);
+}
+
+#[test]
+fn only_the_last_ready_task_does_not_wait_for_a_host_without_heartbeats() {
+    for (replicas, waits) in [(0, false), (2, true)] {
+        let mut cluster = running(3, stack("app", [("web", service("web").replicas(3))]));
+        cluster.scale("app/web", replicas);
+        cluster.decide();
+        let revision = cluster.state.revision;
+        cluster.must(Command::AcknowledgeNetworks { node: node(1), revision });
+        let suspects = [(node(3), Suspicion::Slow)].into();
+        let change = AlertChange::Observe(Observations { suspects, ..Observations::default() });
+        cluster.must(Command::ChangeAlerts { change });
+        assert!(cluster.plan().is_empty(), "a host with heartbeats is waited for");
+        cluster.must(Command::AcknowledgeNetworks { node: node(2), revision });
+        cluster.decide();
+        assert_eq!(cluster.state.draining().next().is_some(), waits);
+    }
 }
 
 #[test]

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use stack_impact::held_ports::port_in_use;
 use stack_impact::ingress::document;
-use stack_impact::network_document;
+use stack_impact::{assignment, network_document};
 use stack_model::ingress::{IngressRoute, RestoredRoutes};
 use stack_model::release::RolloutAction;
 use stack_model::spec::NetworkAttachment;
@@ -14,7 +14,7 @@ use stack_model::{
 };
 use stack_planner::apply::recovery::recover_without_controllers;
 use stack_planner::ingress::IngressChange;
-use stack_planner::{Command, Entry, State, apply, assignment};
+use stack_planner::{Command, Entry, State, apply};
 use stack_testkit::cluster::{Cluster, node};
 use stack_testkit::specs::{service, stack};
 

@@ -2,12 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use stack_impact::assignment;
 use stack_impact::restored::{FirstDeploy, is_unverified};
 use stack_model::release::ReleaseOutcome;
 use stack_model::{HostState, Phase, Report, StackSpec};
 use stack_planner::apply::recovery::recover_without_controllers;
 use stack_planner::release::ReleaseOptions;
-use stack_planner::{Command, State, assignment};
+use stack_planner::{Command, State};
 use stack_testkit::cluster::{Cluster, node};
 use stack_testkit::specs::{digest, key, service, stack};
 

@@ -46,7 +46,7 @@ fn a_mounted_image_is_pinned_and_pulled_like_the_service_image() {
     cluster.deploy(app(mounting(Some(digest("tools")))));
     cluster.settle();
     let node = cluster.state.nodes.keys().next().copied().expect("a node");
-    let reported = stack_planner::assignment(&cluster.state, node);
+    let reported = stack_impact::assignment(&cluster.state, node);
     assert_eq!(reported.registry_credentials.keys().collect::<Vec<_>>(), ["registry.example"]);
 }
 
@@ -304,7 +304,7 @@ fn the_tasks_of_a_lost_node_run_elsewhere_and_stop_there_when_it_returns() {
     assert_eq!(cluster.spread("app/web"), [2, 1, 0]);
     assert_eq!(cluster.state.tasks[&lost.id].status.phase, Phase::Lost);
     cluster.set_readiness(3, Readiness::Ready);
-    let assigned = stack_planner::assignment(&cluster.state, node(3));
+    let assigned = stack_impact::assignment(&cluster.state, node(3));
     assert_eq!(assigned.tasks[&lost.id].desired, DesiredState::Stopped);
     cluster.settle();
     assert_eq!(cluster.spread("app/web"), [2, 1, 0], "nothing moves back by itself");

@@ -1,12 +1,12 @@
 //! A sidecar is placed, updated and healed with its partner, slot by slot.
 
-use stack_impact::network_document;
+use stack_impact::{assignment, network_document};
 use stack_model::release::ReleaseOutcome::{RolledBack, Succeeded};
 use stack_model::spec::{FailureAction, Mount, MountSource, VolumeSpec};
 use stack_model::{Availability, DesiredState, NodeId, Phase, Readiness, Slot, StackSpec, Task};
+use stack_planner::Command;
 use stack_planner::plan::rebalance;
 use stack_planner::volumes::moves::VolumeChange;
-use stack_planner::{Command, assignment};
 use stack_testkit::cluster::{Cluster, GIB, node};
 use stack_testkit::specs::{Service, key, service, stack};
 

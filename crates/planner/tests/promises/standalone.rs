@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::prelude::*;
-use stack_impact::network_document;
+use stack_impact::{assignment, network_document};
 use stack_model::spec::NetworkSpec;
 use stack_model::{AttachmentRequests, AttachmentResponse, Readiness, Wish};
-use stack_planner::{Command, DeclarationId, Rejected, are_as_declared, assignment, attachment_responses};
+use stack_planner::{Command, DeclarationId, Rejected, are_as_declared, attachment_responses};
 use stack_testkit::cluster::{Cluster, node};
 use stack_testkit::specs::{service, stack};
 

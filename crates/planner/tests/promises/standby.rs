@@ -232,7 +232,7 @@ fn a_host_keeps_a_former_standby_copy_from_a_prune() {
     let (name, before) = ("shop_rows.standby-1".to_owned(), cluster.state.generations[&node(standby)]);
     let volumes = [(name.clone(), VolumeIdentity::default())].into();
     report(&mut cluster, node(standby), Inventory { volumes, ..Inventory::default() });
-    let assignment = stack_planner::assignment(&cluster.state, node(standby));
+    let assignment = stack_impact::assignment(&cluster.state, node(standby));
     assert_eq!(assignment.kept_volumes, Some([name].into()));
     assert!(assignment.generation > before);
 }

@@ -2,9 +2,10 @@
 
 use std::collections::BTreeSet;
 
+use stack_impact::assignment;
 use stack_model::NodeDescription;
 use stack_model::node::{PROTOCOL_0_2, PROTOCOL_0_3};
-use stack_planner::{Command, State, assignment};
+use stack_planner::{Command, State};
 use stack_testkit::cluster::{Cluster, GIB, node};
 use stack_testkit::specs::{service, stack, stack_name};
 

@@ -368,7 +368,7 @@ impl World {
     /// Describes any mismatch between a host's running containers and its assignment.
     pub(super) fn disagreement(&self, node: NodeId) -> Option<String> {
         let host = self.hosts.get(&node)?;
-        let decided = stack_planner::assignment(&self.state, node);
+        let decided = stack_impact::assignment(&self.state, node);
         let agent = host.agent.as_ref()?;
         if agent.assignment != decided {
             return Some(format!("{} does not have its present assignment", host.name));

@@ -3,10 +3,11 @@
 
 use std::collections::BTreeMap;
 
+use stack_impact::assignment;
 use stack_leader::liveness::{Liveness, Timeouts};
 use stack_leader::{CaRotation, Decision, Now, PureStep, backups, images};
 use stack_model::{Draining, Milliseconds, NodeId, Readiness, Report, Timestamp};
-use stack_planner::{Applied, Command, Entry, Planner, Rejected, State, apply, assignment, is_acknowledgement_awaited};
+use stack_planner::{Applied, Command, Entry, Planner, Rejected, State, apply, is_acknowledgement_awaited};
 
 use super::world::{EPOCH, Event, World};
 use crate::cluster::checked_plan;

@@ -4,13 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use stack_agent::reconcile::plan::PlanInputs;
 use stack_agent::{Observed, Pass, Step, pass};
+use stack_impact::assignment;
 use stack_model::spec::{PublishMode, ServiceMode, UpdateOrder};
 use stack_model::{
     Assignment, Availability, DesiredState, Milliseconds, Node, NodeId, Phase, Readiness, Report, ServiceSpec, Slot,
     Task, TaskId, Timestamp,
 };
 use stack_planner::{
-    Applied, Change, Command, Entry, Ids, Plan, Rejected, State, UpdateState, apply, assignment, plan, service_status,
+    Applied, Change, Command, Entry, Ids, Plan, Rejected, State, UpdateState, apply, plan, service_status,
 };
 
 use super::world::World;

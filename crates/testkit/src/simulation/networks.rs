@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 use std::net::IpAddr;
 
-use stack_impact::network_document;
+use stack_impact::{assignment, network_document};
 use stack_model::{DesiredState, EndpointState, NetworkDocument, NodeId, Phase, Readiness, TaskId};
-use stack_planner::{State, assignment};
+use stack_planner::State;
 
 /// Runs after each entry that changed the state.
 pub(super) fn check(before: &State, after: &State) -> Result<(), String> {
@@ -114,6 +114,7 @@ fn check_tasks(before: &State, after: &State) -> Result<(), String> {
                     .keys()
                     .filter_map(|node| before.nodes.get(node))
                     .filter(|node| node.readiness_since <= draining.since)
+                    .filter(|node| !before.is_restarting(node.id, after.time) || has_ready_peer(before, task))
                     .any(|node| node.readiness == Readiness::Ready && node.networks_applied < draining.revision)
             });
             if missing && !late {
@@ -122,4 +123,8 @@ fn check_tasks(before: &State, after: &State) -> Result<(), String> {
         }
     }
     Ok(())
+}
+
+fn has_ready_peer(state: &State, task: &stack_model::Task) -> bool {
+    state.tasks_of(&task.service).any(|other| other.is_active() && other.status.ready)
 }

@@ -103,7 +103,7 @@ impl World {
     /// Simulates `docker volume prune --all`, which may remove only the data of undeployed services.
     fn prune(&mut self, node: NodeId) {
         // A lagging host decides from its own stale view, as Docker would.
-        let present = stack_planner::assignment(&self.state, node);
+        let present = stack_impact::assignment(&self.state, node);
         let Some(host) =
             self.hosts.get(&node).filter(|host| host.agent.as_ref().is_some_and(|agent| agent.assignment == present))
         else {

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use stack_agent::failover::leases::Leases;
+use stack_impact::assignment;
 use stack_leader::failover::{Arbiter, extend};
 use stack_leader::standby::{FullDisks, targets};
 use stack_leader::{Decision, Now};
@@ -13,10 +14,10 @@ use stack_model::failover::{EXTENDED_LEASE, LEASE, Pairing, PairingStatus, Pairi
 use stack_model::inventory::{Inventory, StandbyCopy, VolumeIdentity};
 use stack_model::spec::{Mount, MountSource, StandbySpec, VolumeSpec};
 use stack_model::{Milliseconds, NodeId, Readiness, Report, Timestamp};
+use stack_planner::Command;
 use stack_planner::state::ControllerMember;
 use stack_planner::volumes::moves::VolumeChange;
 use stack_planner::volumes::pairing;
-use stack_planner::{Command, assignment};
 use stack_testkit::cluster::{Cluster, node};
 use stack_testkit::dice::Dice;
 use stack_testkit::specs;

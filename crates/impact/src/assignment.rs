@@ -5,10 +5,9 @@ use std::sync::Arc;
 
 use stack_model::node::PROTOCOL_0_4;
 use stack_model::{AssignedTask, Assignment, Contents, DesiredState, NodeId, Phase, registry_of};
-
-use crate::networks;
-use crate::state::State;
-use crate::volumes::inventory;
+use stack_planner::networks;
+use stack_planner::state::State;
+use stack_planner::volumes::{anonymous, inventory, pairing};
 
 /// The complete desired state of `node`. A non-member gets an empty assignment with generation 0.
 #[must_use]
@@ -60,8 +59,8 @@ pub fn assignment(state: &State, node: NodeId) -> Assignment {
     }
     let generation = state.generations.get(&node).copied().unwrap_or(0);
     let (networks, kept_volumes) = (networks::assigned(state, node), inventory::kept(state, node));
-    let unattached_volumes = crate::volumes::anonymous::unattached(state, node);
-    let pairings = crate::volumes::pairing::assigned(state, node);
+    let unattached_volumes = anonymous::unattached(state, node);
+    let pairings = pairing::assigned(state, node);
     Assignment {
         node,
         generation,
