@@ -142,7 +142,13 @@ impl Ledger {
             return;
         }
         // Not the task that a host which has just returned is about to stop.
-        self.writers.extend(rows.iter().filter(|row| row.number == 1).map(|row| row.writer.clone()));
+        // Its first row may be the one at shutdown.
+        let is_lost = |row: &Row| {
+            let lost = seen.tasks.iter().filter(|task| task.state == "lost");
+            let mut hosts = lost.filter_map(|task| Some((task.service.rsplit('/').next()?, task.node.as_ref()?)));
+            hosts.any(|(service, host)| row.writer.starts_with(&format!("{service}@{host}#")))
+        };
+        self.writers.extend(rows.iter().filter(|row| row.number == 1 && !is_lost(row)).map(|row| row.writer.clone()));
         for row in rows.into_iter().filter(|row| has_copies(&row.store) && self.writers.contains(&row.writer)) {
             let Some(account) = self.accounts.get_mut(&row.store) else { continue };
             let is_untouched = account.consent.is_none() && !account.is_replaced;
