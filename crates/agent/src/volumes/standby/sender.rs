@@ -68,6 +68,8 @@ pub(crate) struct Sender {
     engine: Engine,
     rounds: Arc<Mutex<Rounds>>,
     backup_hooks: NamedLocks,
+    /// By copy. Held from the moment that a round is taken until its volumes have counted it.
+    counting: NamedLocks,
 }
 
 pub(crate) async fn offer(
@@ -79,6 +81,11 @@ pub(crate) async fn offer(
     let is_pre_copy = request.interval.0 == 0 && request.mode != RoundMode::Stopped;
     for name in request.expected.keys().filter(|_| is_pre_copy) {
         drop(sender.backup_hooks.lock(name).await);
+    }
+    // A round that is counted after this offer would make the copy look newer than its source, and the move would set it aside.
+    let _counting = sender.counting.lock(&copy).await;
+    if request.interval.0 == 0 {
+        sender.rounds().offers.retain(|_, offer| offer.copy != copy || offer.request.interval.0 == 0);
     }
     let volumes = sender.volumes(&request.expected)?;
     request.expected = volumes.iter().map(|(name, volume)| (name.clone(), volume.identity.clone())).collect();
@@ -98,6 +105,7 @@ pub(crate) async fn changes(
     Query(ChangesQuery { round, base }): Query<ChangesQuery>,
     body: Body,
 ) -> Result<Body, Rejection> {
+    let counting = sender.counting.lock(&copy).await;
     let (offer, cached) = {
         let mut rounds = sender.rounds();
         let is_meant = |offer: &Offer| offer.copy == copy && offer.request.to == asker && offer.until > Instant::now();
@@ -106,6 +114,17 @@ pub(crate) async fn changes(
             || Rejection::new(ErrorCode::Forbidden, format!("host {asker} is not authorised to fetch volume `{copy}`"));
         (offer.ok_or_else(forbidden)?, rounds.indexes.remove(&(copy.clone(), asker)))
     };
+    let (engine, volumes) = (sender.engine.clone(), offer.volumes.clone());
+    let is_counted = matches!(offer.request.mode, RoundMode::Paused { .. });
+    blocking(move |_| {
+        let _counting = counting;
+        let rounds = volumes.iter().filter(|_| is_counted).filter_map(|(name, one)| Some((name, one.next_round()?)));
+        for (name, rounds) in rounds {
+            engine.volumes().raise_sent_rounds(name, rounds).map_err(VolumeDataError::from)?;
+        }
+        Ok(())
+    })
+    .await?;
     let (index, verified_at) = match (base, cached) {
         (Some(base), Some(cached)) if cached.round == base => (cached.index, cached.verified_at),
         (Some(_), _) => return Err(Rejection::new(ErrorCode::Conflict, "another sync round started concurrently")),
@@ -142,7 +161,7 @@ pub(crate) async fn changes(
 
 impl Sender {
     pub(crate) fn new(engine: Engine, backup_hooks: NamedLocks) -> Self {
-        Self { engine, rounds: Arc::default(), backup_hooks }
+        Self { engine, rounds: Arc::default(), backup_hooks, counting: NamedLocks::default() }
     }
 
     fn rounds(&self) -> MutexGuard<'_, Rounds> {
@@ -179,7 +198,7 @@ impl Sender {
     /// Returns the new index and the pause duration.
     fn send(
         &self,
-        Offer { request, volumes, .. }: &Offer,
+        Offer { request, .. }: &Offer,
         mut index: Index,
         encoder: &mut Encoder<impl Write>,
         cancelled: &CancellationToken,
@@ -194,9 +213,6 @@ impl Sender {
                 encoder.finish()?;
             }
             RoundMode::Paused { max_pause } => {
-                for (name, rounds) in volumes.iter().filter_map(|(name, volume)| Some((name, volume.next_round()?))) {
-                    self.engine.volumes().raise_sent_rounds(name, rounds).map_err(VolumeDataError::from)?;
-                }
                 source.pre_copy(&mut index, encoder)?;
                 let mut spool = Spool::new(self.engine.volumes().root())?;
                 pause = source.paused_pass(&mut index, &mut spool, max_pause.to_duration(), check)?;
