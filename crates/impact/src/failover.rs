@@ -6,10 +6,11 @@ use stack_model::failover::{MIN_CONTROLLERS, Pairing, PairingStage};
 use stack_model::node::PROTOCOL_0_4;
 use stack_model::spec::VolumeSpec;
 use stack_model::{Availability, NodeId, ServiceKey, Slot, StackSpec, Timestamp};
+use stack_planner::matches_constraints;
 use stack_planner::names::node_name;
 use stack_planner::state::{Stack, State};
 use stack_planner::volumes::protection::declared;
-use stack_planner::volumes::{self, copies, pairing, reconciliation, standby};
+use stack_planner::volumes::{self, copies, inventory, pairing, reconciliation, standby};
 
 use crate::standby::{Group, groups, sync_size};
 
@@ -42,6 +43,10 @@ pub fn leases<'a>(state: &'a State, group: &'a Group) -> Option<(NodeId, BTreeMa
 /// # Errors
 /// Says why none does.
 pub fn successor(state: &State, group: &Group, time: Timestamp) -> Result<NodeId, String> {
+    let is_missing = |name: &&String| state.is_up(group.source) && inventory::is_missing(state, name, group.source);
+    if let Some(name) = group.volumes.iter().find(is_missing).filter(|name| standby::newest(state, name).is_some()) {
+        return Err(format!("{} is up, but lacks {name}: run `stack volume promote`", node_name(state, group.source)));
+    }
     let Some((node, _)) = leases(state, group) else {
         let is_offered = |name: &String| pairing::of(state, name).is_some_and(|pairing| !pairing.terms.mirrored);
         let reason = match group.volumes.iter().all(is_offered) {
@@ -60,6 +65,11 @@ pub fn successor(state: &State, group: &Group, time: Timestamp) -> Result<NodeId
     }
     if state.nodes.get(&node).is_some_and(|node| node.availability != Availability::Active) {
         return Err(format!("its standby copy is on {host}, which accepts no tasks"));
+    }
+    let mut services = group.volumes.iter().flat_map(|name| volumes::services(state, name));
+    let excludes = |spec| state.nodes.get(&node).is_some_and(|node| !matches_constraints(node, spec));
+    if let Some((key, ..)) = services.find(|(_, service, _)| excludes(&service.spec)) {
+        return Err(format!("its standby copy is on {host}, which the placement constraints of {key} exclude"));
     }
     if let Some(name) = group.stranded_on(state, node) {
         return Err(format!("that would discard the kept copy of {name} on {host}: save and remove that copy"));

@@ -143,7 +143,8 @@ impl Group {
     /// Whether a copy on this node would serve for `failover: auto`, if the group has that.
     #[must_use]
     pub fn suits_failover(&self, state: &State, node: NodeId) -> bool {
-        !self.spec.auto_failover || self.stranded_on(state, node).is_none()
+        let accepts_tasks = state.nodes.get(&node).is_some_and(|node| node.availability == Availability::Active);
+        !self.spec.auto_failover || (accepts_tasks && self.stranded_on(state, node).is_none())
     }
 
     /// The copy that a node has reported.

@@ -33,6 +33,8 @@ pub struct Arbiter {
     /// When each extension was first seen.
     extensions: BTreeMap<u64, Timestamp>,
     statuses: BTreeMap<NodeId, BTreeMap<String, PairingStatus>>,
+    /// The confirmed pairings that should get other terms, by volume: the epoch, and since when.
+    outdated: BTreeMap<String, (u64, Timestamp)>,
 }
 
 fn pair(name: &str, present: Option<&Pairing>, change: PairingChange) -> Command {
@@ -123,9 +125,10 @@ impl Arbiter {
         let paired: BTreeMap<&String, &Pairing> = paired.collect();
         self.extensions.retain(|revision, _| paired.values().any(|pairing| pairing.extension == Some(*revision)));
         self.statuses.retain(|node, _| state.nodes.contains_key(node));
-        for pairing in paired.values() {
+        self.note_outdated(state, &groups, now.monotonic);
+        for (name, pairing) in &paired {
             self.expiry(pairing, now.monotonic);
-            if state.is_up(pairing.terms.holder) && self.may_have_lost_both(state, pairing, now) {
+            if state.is_up(pairing.terms.holder) && self.awaits_holder(state, name, pairing, now) {
                 wait = wait.min(RENEWAL_POLL_INTERVAL);
             }
         }
@@ -183,6 +186,30 @@ impl Arbiter {
         Decision::Propose(Box::new(Command::ChangeVolume { name: group.name.clone(), change }))
     }
 
+    fn note_outdated(&mut self, state: &State, groups: &[(Group, Option<NodeId>)], now: Timestamp) {
+        let mut known = std::mem::take(&mut self.outdated);
+        for (group, target) in groups {
+            for (name, pairing) in group.volumes.iter().filter_map(|name| Some((name, pairing::of(state, name)?))) {
+                let terms = &pairing.terms;
+                let protects = pairing.stage == PairingStage::Confirmed && terms.leased && terms.holder == group.source;
+                if protects
+                    && state.is_up(terms.standby)
+                    && desired(state, group, *target, name).as_ref() != Some(terms)
+                {
+                    let since = known.remove(name).filter(|(epoch, _)| *epoch == pairing.epoch);
+                    self.outdated.insert(name.clone(), since.unwrap_or((pairing.epoch, now)));
+                }
+            }
+        }
+    }
+
+    /// A holder counts as up for a while after it is lost. It would never confirm new terms, and the present ones allow a failover.
+    fn awaits_holder(&self, state: &State, name: &str, pairing: &Pairing, now: Now) -> bool {
+        let last_grant = self.last_grants.get(&pairing.terms.holder);
+        self.outdated.get(name).is_some_and(|(_, since)| last_grant.is_none_or(|last| last < since))
+            || self.may_have_lost_both(state, pairing, now)
+    }
+
     /// Hosts that fail together are not declared down together. The pairing must then stay, so that either can continue when it returns.
     fn may_have_lost_both(&self, state: &State, pairing: &Pairing, now: Now) -> bool {
         let standby = state.nodes.get(&pairing.terms.standby).filter(|node| !state.is_up(node.id));
@@ -208,7 +235,7 @@ impl Arbiter {
             };
             (volume.standby_problem != problem).then_some(command)
         };
-        if present.is_some_and(|pairing| self.may_have_lost_both(state, pairing, now)) {
+        if present.is_some_and(|pairing| self.awaits_holder(state, name, pairing, now)) {
             return None;
         }
         let Some(terms) = desired(state, group, target, name).filter(|_| volume.promotion().is_none()) else {

@@ -129,7 +129,9 @@ fn with_newer_copy(before: &State, state: &State, name: &str) -> Option<State> {
     let (found, source) = (standby::newest(state, name)?, standby::source(state, name)?);
     state.volumes.get(name).filter(|volume| volume.promotion().is_none())?;
     let (mut after, names) = (state.clone(), standby::promoted(state, name, &found));
-    if state.nodes.contains_key(&source) {
+    // A host that has replaced the source under its name and address has none of its volumes.
+    let is_wiped = inventory::is_missing(state, name, source) && inventory::reported(state, name, source).is_none();
+    if state.nodes.contains_key(&source) && !is_wiped {
         let copied = found.copy.volumes.get(name).filter(|copied| copied.generation <= state.revision)?;
         inventory::reported(state, name, source).filter(|own| own.identity.generation < copied.generation)?;
         after.volumes.get_mut(name)?.identify(source, copied.clone());

@@ -9,7 +9,7 @@ use stack_leader::{Decision, Now};
 use stack_model::failover::{Failover, Pairing, PairingStage, PairingStatus};
 use stack_model::inventory::{Inventory, ReplicaEpoch, StandbyCopy, VolumeIdentity};
 use stack_model::spec::{StandbySpec, VolumeSpec};
-use stack_model::{Milliseconds, NodeId, Readiness, Report};
+use stack_model::{Availability, Milliseconds, NodeId, Readiness, Report};
 use stack_planner::Command;
 use stack_planner::apply::recovery::recover_without_controllers;
 use stack_planner::plan::volume_steps::{self, VolumeStep};
@@ -306,7 +306,7 @@ fn a_kept_copy_on_the_standby_host_is_not_discarded() {
 
 #[test]
 fn a_restored_cluster_promotes_a_copy_instead_of_starting_empty_or_from_before_a_failover() {
-    for (has_failed_over, generation) in [(false, 1), (true, 2)] {
+    for (has_failed_over, is_wiped, generation) in [(false, false, 1), (true, false, 2), (false, true, 1)] {
         let mut pair = Pair::new(None);
         let mut lost = pair.cluster.state.clone();
         let tasks = lost.tasks.keys().copied().collect::<Vec<_>>();
@@ -315,7 +315,7 @@ fn a_restored_cluster_promotes_a_copy_instead_of_starting_empty_or_from_before_a
         }
         pair.cluster.state = lost.clone();
         let third = 6 - pair.holder - pair.standby;
-        let (survivor, removed) = if has_failed_over { (pair.holder, third) } else { (third, pair.holder) };
+        let (survivor, removed) = if has_failed_over || is_wiped { (pair.holder, third) } else { (third, pair.holder) };
         recover_without_controllers(&mut pair.cluster.state, pair.cluster.now, None);
         let mut standbys = lost.standbys[&node(pair.standby)].clone();
         standbys.values_mut().flat_map(|copy| copy.volumes.values_mut()).for_each(|id| id.generation = generation);
@@ -331,7 +331,7 @@ fn a_restored_cluster_promotes_a_copy_instead_of_starting_empty_or_from_before_a
         }
         assert_eq!(pair.failover(), None);
         pair.cluster.must(Command::RemoveNode { id: node(removed), force: true });
-        assert_eq!(pair.cluster.state.volumes[VOLUME].last(), node(pair.standby), "{has_failed_over}");
+        assert_eq!(pair.cluster.state.volumes[VOLUME].last(), node(pair.standby), "{has_failed_over} {is_wiped}");
         assert!(pair.failover().is_some_and(|failover| failover.lost_since.is_some()));
     }
 }
@@ -390,4 +390,34 @@ fn superseded_data_is_no_candidate_for_a_prune_while_no_task_is_ready() {
     cluster.say(task, |status| status.ready = false);
     assert!(awaits_successor(&cluster.state, &superseded));
     assert!(!awaits_successor(&cluster.state, "shop_other.superseded-20270108T120000Z"));
+}
+
+#[test]
+fn a_standby_host_is_replaced_only_if_the_holder_is_heard_afterwards() {
+    for (availability, is_heard) in
+        [(Availability::Drain, false), (Availability::Drain, true), (Availability::Pause, true)]
+    {
+        let mut pair = Pair::new(None);
+        let confirmed = pair.pairing();
+        pair.run(100);
+        pair.cluster.set_availability(pair.standby, availability);
+        pair.run(100);
+        assert_eq!(pair.pairing(), confirmed);
+        if is_heard {
+            pair.renew(pair.holder, PairingStatus::default());
+            assert_ne!(pair.pairing().terms.standby, node(pair.standby));
+        } else {
+            pair.lose_holder();
+            assert!(pair.obstacle().is_some_and(|reason| reason.ends_with("accepts no tasks")));
+            pair.cluster.set_availability(pair.standby, Availability::Active);
+            assert_eq!(pair.promotes_after(5300).lost_since, None);
+        }
+    }
+}
+
+#[test]
+fn a_volume_that_its_host_lacks_is_reported_as_missing() {
+    let mut pair = Pair::new(None);
+    pair.report(node(pair.holder), Inventory::default());
+    assert!(pair.obstacle().is_some_and(|reason| reason.contains("lacks shop_rows")), "{:?}", pair.obstacle());
 }
