@@ -4,15 +4,15 @@ use std::collections::BTreeMap;
 
 use stack_model::failover::{MIN_CONTROLLERS, Pairing, PairingStage};
 use stack_model::node::PROTOCOL_0_4;
-use stack_model::spec::VolumeSpec;
-use stack_model::{Availability, NodeId, ServiceKey, Slot, StackSpec, Timestamp};
+use stack_model::spec::{MountSource, ServiceSpec, VolumeSpec};
+use stack_model::{Availability, Node, NodeId, ServiceKey, Slot, StackSpec, Timestamp};
 use stack_planner::matches_constraints;
 use stack_planner::names::node_name;
 use stack_planner::state::{Stack, State};
 use stack_planner::volumes::protection::declared;
 use stack_planner::volumes::{self, copies, inventory, pairing, reconciliation, standby};
 
-use crate::standby::{Group, groups, sync_size};
+use crate::standby::{Group, groups, is_copied, sync_size};
 
 const TOO_FEW_CONTROLLERS: &str = "it needs three controllers";
 
@@ -163,6 +163,47 @@ pub fn split_by_scaling<'a>(before: &State, after: &'a State, stack: &'a Stack) 
     })
 }
 
+/// How a stack would end the protection of a volume that another stack has given `failover: auto` or `mode: sync`. `stack check` sees
+/// only one file.
+#[must_use]
+pub fn disarmed_by(before: &State, after: &State, stack: &Stack, now: Timestamp) -> Option<String> {
+    let mut protected =
+        groups(before).into_iter().filter(|group| group.spec.auto_failover || !group.mirrored.is_empty());
+    protected.find_map(|group| {
+        let users = group.volumes.iter().flat_map(|name| volumes::services(after, name).map(move |user| (name, user)));
+        let users: Vec<_> =
+            users.filter(|(_, (key, service, _))| key.stack == stack.spec.name && !service.removing).collect();
+        // The stack's volumes beside those of the group, with their settings.
+        let mut others = Vec::new();
+        for (name, (key, service, slot)) in &users {
+            for volume in declared(stack, service).filter(|volume| is_copied(volume.mounted)) {
+                let Some(other) = volume.mounted.name_for(*slot) else { continue };
+                match (group.volumes.contains(other.as_ref()), volume.settings.standby) {
+                    (true, Some(_)) => return None,
+                    (true, None) => {}
+                    (false, standby) => others.push((name, key, other, standby)),
+                }
+            }
+        }
+        let (name, (key, ..)) = users.first()?;
+        if group.candidates(after, now).is_empty() && !group.candidates(before, now).is_empty() {
+            return Some(format!(
+                "the placement constraints of {key} leave no host for the standby copy of volume {name}"
+            ));
+        }
+        let accepts_loss = group.spec.max_loss.is_some()
+            || others.iter().any(|(.., standby)| standby.is_some_and(|one| one.max_loss.is_some()));
+        let (name, key, lossy, _) = others.iter().find(|(_, _, other, standby)| {
+            standby.and_then(|one| one.sync_size).or_else(|| sync_size(after, other)).is_none()
+        })?;
+        (group.spec.auto_failover && !accepts_loss).then(|| {
+            format!(
+                "volume {name} would no longer fail over, because {key} also mounts {lossy}, which is not synchronous"
+            )
+        })
+    })
+}
+
 /// What a version of a stack asks of standby copies, and the cluster cannot give.
 #[must_use]
 pub fn warnings(state: &State, deployed: Option<&StackSpec>, spec: &StackSpec) -> Vec<String> {
@@ -172,6 +213,15 @@ pub fn warnings(state: &State, deployed: Option<&StackSpec>, spec: &StackSpec) -
         let Some(standby) = volume.standby else { continue };
         if standby.auto_failover && state.controllers.len() < MIN_CONTROLLERS {
             warnings.push(format!("volume `{key}` will not fail over by itself: {TOO_FEW_CONTROLLERS}"));
+        }
+        let mounts_it = |service: &&ServiceSpec| {
+            let mut sources = service.container.mounts.iter().map(|mount| &mount.source);
+            sources.any(|source| matches!(source, MountSource::Volume { name: Some(name), .. } if name == key))
+        };
+        let admits = |node: &&Node| spec.services.values().filter(mounts_it).all(|one| matches_constraints(node, one));
+        if needs_single_copy(volume) && state.nodes.len() > 1 && state.nodes.values().filter(admits).count() == 1 {
+            warnings
+                .push(format!("volume `{key}` gets no standby copy: its services' constraints admit only one host"));
         }
         let Some(size) = standby.sync_size else {
             warnings.extend(before.map(|_| format!("volume `{key}` loses `mode: sync`: a failover can lose writes")));

@@ -32,7 +32,7 @@ pub struct Group {
     pub spec: StandbySpec,
 }
 
-fn is_copied(volume: &VolumeSpec) -> bool {
+pub(crate) fn is_copied(volume: &VolumeSpec) -> bool {
     !volume.start_empty && !volume.driver_options.contains_key("device")
 }
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use stack_impact::failover::{awaits_successor, split_by_scaling, status};
+use stack_impact::failover::{awaits_successor, disarmed_by, split_by_scaling, status, warnings};
 use stack_leader::failover::{Arbiter, extend};
 use stack_leader::standby::{FullDisks, targets};
 use stack_leader::{Decision, Now};
@@ -420,4 +420,40 @@ fn a_volume_that_its_host_lacks_is_reported_as_missing() {
     let mut pair = Pair::new(None);
     pair.report(node(pair.holder), Inventory::default());
     assert!(pair.obstacle().is_some_and(|reason| reason.contains("lacks shop_rows")), "{:?}", pair.obstacle());
+}
+
+#[test]
+fn another_stack_cannot_end_the_failover_of_a_volume() {
+    let synchronous = Pair::new(None).cluster.state.stacks[&stack_name("shop")].spec.volumes["rows"].clone();
+    for (own, is_pinned, expected) in [
+        (None, false, None),
+        (Some(synchronous), false, None),
+        (Some(VolumeSpec { start_empty: true, ..VolumeSpec::default() }), false, None),
+        (Some(VolumeSpec::default()), false, Some("also mounts tool_own, which is not synchronous")),
+        (None, true, Some("leave no host for the standby copy of volume shop_rows")),
+    ] {
+        let Pair { mut cluster, holder, .. } = Pair::new(None);
+        cluster.label(holder, "disk", "fast");
+        let tool = if is_pinned { service("tool").only_where("node.labels.disk", "fast") } else { service("tool") };
+        let keys = if own.is_some() { &["rows", "own"][..] } else { &["rows"] };
+        let mut spec = with_volumes(tool, keys, &own.unwrap_or_default());
+        spec.name = stack_name("tool");
+        let external = VolumeSpec { name: Some(VOLUME.to_owned()), external: true, ..VolumeSpec::default() };
+        spec.volumes.insert("rows".to_owned(), external);
+        let before = cluster.state.clone();
+        cluster.deploy(spec);
+        let found = disarmed_by(&before, &cluster.state, &cluster.state.stacks[&stack_name("tool")], cluster.now);
+        assert_eq!(found.is_some(), expected.is_some(), "{found:?}");
+        assert!(found.unwrap_or_default().ends_with(expected.unwrap_or_default()));
+    }
+}
+
+#[test]
+fn constraints_that_leave_no_standby_host_are_warned_of() {
+    let Pair { mut cluster, holder, .. } = Pair::new(None);
+    cluster.label(holder, "disk", "fast");
+    let volume = cluster.state.stacks[&stack_name("shop")].spec.volumes["rows"].clone();
+    let found = |db| warnings(&cluster.state, None, &with_volumes(db, &["rows"], &volume)).join("\n");
+    assert_eq!(found(service("db")), "");
+    assert!(found(service("db").only_where("node.labels.disk", "fast")).contains("admit only one host"));
 }
