@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use stack_model::inventory::StandbyCopy;
 use stack_model::{Assignment, DesiredState, Health, Phase, Report, TaskId, TaskStatus};
 
 use crate::reconcile::host::{Observed, ObservedState};
@@ -29,7 +30,7 @@ pub fn report(want: &Assignment, have: &Observed, inputs: PlanInputs<'_>) -> Rep
             status.lacks_image = memory.failed_pulls >= TOO_MANY_PULLS;
             let missing = assigned.claim.as_ref().and_then(|claim| claim.missing(&have.inventory));
             if assigned.desired == DesiredState::Running && !status.phase.is_terminal() && status.pid.is_none() {
-                status.message = missing.map(missing_volume).or(status.message);
+                status.message = missing.map(|name| missing_volume(name, &have.inventory.standbys)).or(status.message);
             }
             (*task, status)
         })
@@ -42,7 +43,11 @@ pub fn report(want: &Assignment, have: &Observed, inputs: PlanInputs<'_>) -> Rep
 }
 
 /// The reason and remedies for a task that is blocked by a missing volume.
-pub(crate) fn missing_volume(name: &str) -> String {
+pub(crate) fn missing_volume(name: &str, standbys: &BTreeMap<String, StandbyCopy>) -> String {
+    // A task can arrive a moment before the order to promote.
+    if standbys.values().any(|copy| copy.taken_at.is_some() && copy.volumes.contains_key(name)) {
+        return format!("waiting for the promotion of this host's standby copy of volume `{name}` (stack volume ls)");
+    }
     format!(
         "volume `{name}` is missing on this host, or was replaced by another volume, unless the log of stackd names a \
          damaged volume.json. Promote its standby copy if it has one (stack volume promote {name}), restore a backup \

@@ -171,7 +171,8 @@ pub(crate) async fn claim(volumes: &Volumes, assigned: &AssignedTask) -> Result<
         // Verify first: once it has the task's generation, an empty volume would look like the expected one.
         for (name, expected) in &claim.expected {
             if !volumes.inspect(name).is_ok_and(|found| identity(&found).satisfies(expected)) {
-                return Err(StepFailure { message: missing_volume(name), may_heal: true });
+                let message = missing_volume(name, &crate::volumes::standby::store::list(&volumes));
+                return Err(StepFailure { message, may_heal: true });
             }
         }
         names.iter().try_for_each(|name| unless_absent(volumes.raise_generation(name, claim.generation)))
