@@ -411,6 +411,9 @@ pub struct CheckArguments {
     /// Also report what `docker stack deploy` rejects: versions outside 3 to 3.13, or mismatched versions
     #[arg(long)]
     pub docker_stack: bool,
+    /// Also print notes, which need no action
+    #[arg(short, long)]
+    pub verbose: bool,
 }
 
 /// Output format of `stack check`.

@@ -167,13 +167,7 @@ pub fn read(arguments: &FileArguments) -> Result<ParsedFiles, Failure> {
     let gathered = Inputs::read(arguments)?;
     match gathered.with(arguments, parse) {
         Ok(parsed) => {
-            // Notes get one line each, so that warnings stand out. `stack check` shows them in full.
-            let (notes, warnings): (Vec<_>, Vec<_>) =
-                parsed.warnings.into_iter().partition(|found| found.code.is_note());
-            for note in &notes {
-                output::progress(stack_stackfile::render(note).lines().next().unwrap_or_default());
-            }
-            print_diagnostics(&warnings);
+            print_diagnostics(&parsed.warnings);
             let origin = origin::of(Path::new(&gathered.directory), parsed.named_by_directory);
             let request = DeployRequest { origin: Some(origin), ..DeployRequest::new(parsed.spec, parsed.contents) };
             Ok(ParsedFiles { request, builds: parsed.builds, mounted_paths: parsed.mounted_paths })
@@ -185,8 +179,12 @@ pub fn read(arguments: &FileArguments) -> Result<ParsedFiles, Failure> {
     }
 }
 
-/// Prints diagnostics in human-readable form.
+/// Prints the errors and warnings in human-readable form.
 pub fn print_diagnostics(diagnostics: &[Diagnostic]) {
+    print_with_notes(&diagnostics.iter().filter(|found| !found.code.is_note()).cloned().collect::<Vec<_>>());
+}
+
+pub fn print_with_notes(diagnostics: &[Diagnostic]) {
     if !diagnostics.is_empty() {
         output::progress(render_all(diagnostics).trim_end());
     }

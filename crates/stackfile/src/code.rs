@@ -241,13 +241,29 @@ codes! {
     BypassedRule = "E0912", Warning, "`allow`, `basic_auth` and `forward_auth` protect the URL of their route, not the path in the container. \
          Another route to the same port reaches that path without the rule, through `strip_path` or under another host name.\n\nAdd \
          a route with the rule for the URL in the message, or serve the protected pages on a port of their own.";
+    /// Valid, but the application or its data is treated differently than by Docker Compose.
+    Differs = "E0913", Warning, "The file is accepted, but something that it asks for does not happen, or its data goes to another place \
+         than with Docker Compose. The message says what.";
+    /// Something that reaches only the host of its task.
+    OnlyItsHost = "E0914", Warning, "In Docker Compose all containers share one host. In a cluster each service may run on another one, \
+         and may move. The Docker socket lists only the containers of its host, and a port on a loopback address is open only \
+         on the host of the task.\n\nThe hint has the line that chooses the host, or that confirms the mount.";
 }
 
 impl Code {
-    /// Whether the diagnostic is informational: the file is correct and no action is needed.
+    /// Whether the diagnostic is informational: the file is correct and no action is needed. As text, only `stack check --verbose`
+    /// shows it.
     #[must_use]
     pub const fn is_note(self) -> bool {
-        matches!(self, Self::Noted | Self::FloatingTag | Self::ObsoleteVersion)
+        matches!(
+            self,
+            Self::DuplicateItem
+                | Self::Noted
+                | Self::OldBoolean
+                | Self::FloatingTag
+                | Self::ObsoleteVersion
+                | Self::PortNeedsQuotes
+        )
     }
 
     /// The heading in human-readable output. JSON and SARIF carry only the [`Severity`].
@@ -278,7 +294,9 @@ impl Serialize for Code {
 pub fn codes_page() -> String {
     let mut page = String::from(
         "# Stack file diagnostics\n\nThis page is generated from the output of `stack explain`; a test keeps the \
-         two in sync. A code never changes its number or meaning.\n",
+         two in sync. A code never changes its number or meaning.\n\nAn error prevents a deploy. A warning concerns the \
+         behaviour or the data of the application. A note needs no action, and appears only with `stack check --verbose` and in \
+         JSON and SARIF, where its severity is `warning`.\n",
     );
     for code in Code::ALL {
         page.push_str(&format!("\n## {code} ({})\n\n{}\n", code.heading(code.severity()), code.explanation()));

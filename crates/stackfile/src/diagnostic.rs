@@ -1,6 +1,6 @@
 //! Pure. Diagnostics, each with a message, a source position and a suggested fix.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use serde::Serialize;
@@ -143,6 +143,8 @@ struct SourceText {
     text: String,
     shown: bool,
     line_starts: Vec<usize>,
+    /// That of the first file with this name.
+    first_index: u32,
 }
 
 /// Collects the files that were read and the diagnostics reported for them.
@@ -153,12 +155,14 @@ pub(crate) struct Journal {
     /// The number of ports that ranges have expanded to.
     pub ports: usize,
     files: Vec<SourceText>,
+    first_indexes: BTreeMap<String, u32>,
     problems: Vec<Problem>,
     seen: BTreeSet<(Code, Position, String)>,
     /// Spans that failed to parse, for which further diagnostics are suppressed.
     settled: BTreeSet<Position>,
     errors: usize,
     warnings: usize,
+    notes: usize,
     dropped: usize,
 }
 
@@ -171,8 +175,10 @@ impl Journal {
             line_starts.extend(text.match_indices('\n').map(|(at, _)| at + 1));
         }
         let text = if shown { text.to_owned() } else { String::new() };
-        self.files.push(SourceText { name: name.to_owned(), text, shown, line_starts });
-        u32::try_from(self.files.len()).unwrap_or(u32::MAX)
+        let index = u32::try_from(self.files.len() + 1).unwrap_or(u32::MAX);
+        let first_index = *self.first_indexes.entry(name.to_owned()).or_insert(index);
+        self.files.push(SourceText { name: name.to_owned(), text, shown, line_starts, first_index });
+        index
     }
 
     /// The name under which a file was added.
@@ -199,10 +205,16 @@ impl Journal {
             self.settled.insert(problem.place);
         }
         let what = if problem.place.file == 0 { problem.message.clone() } else { String::new() };
-        if !self.seen.insert((problem.code, problem.place, what)) {
+        // `extends` and `include` add a file once for each use.
+        let file = self.source(problem.place.file).map_or(0, |source| source.first_index);
+        if !self.seen.insert((problem.code, Position { file, ..problem.place }, what)) {
             return;
         }
+        // Notes are mostly hidden, so they must neither crowd out warnings nor be reported as too many.
+        self.notes += usize::from(problem.code.is_note());
         let kept = match severity {
+            Severity::Warning if problem.code.is_note() && self.notes > MAX_DIAGNOSTICS => return,
+            Severity::Warning if problem.code.is_note() => true,
             Severity::Error => {
                 self.errors += 1;
                 self.errors <= MAX_DIAGNOSTICS

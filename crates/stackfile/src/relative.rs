@@ -59,8 +59,8 @@ impl Usage {
 pub(crate) fn replace(root: &mut Node, directory: &str, reader: &dyn Files, journal: &mut Journal) -> Vec<MountedPath> {
     let mut usages = usages(root, directory, reader);
     usages.retain(|_, usage| usage.is_supported());
-    note_collisions(&usages, journal);
-    note_readable_secrets(&usages, journal);
+    warn_of_collisions(&usages, journal);
+    warn_of_readable_secrets(&usages, journal);
     let Some(top) = root.as_mapping_mut() else { return Vec::new() };
     for (_, entry) in top.get_mut("services").and_then(|entry| entry.node.as_mapping_mut()).into_iter().flatten() {
         if let Some(service) = entry.node.as_mapping_mut() {
@@ -149,7 +149,7 @@ fn new_key(written: &str, taken: &mut BTreeSet<String>) -> String {
 
 /// Warns about names that depend on file order. After a stack is removed, controllers cannot detect that two paths have
 /// swapped volumes.
-fn note_collisions(usages: &IndexMap<String, Usage>, journal: &mut Journal) {
+fn warn_of_collisions(usages: &IndexMap<String, Usage>, journal: &mut Journal) {
     let mut first_by_key: IndexMap<String, &MountedPath> = IndexMap::new();
     for Usage { mounted, place, .. } in usages.values() {
         let first = *first_by_key.entry(new_key(&mounted.source, &mut BTreeSet::new())).or_insert(mounted);
@@ -159,20 +159,20 @@ fn note_collisions(usages: &IndexMap<String, Usage>, journal: &mut Journal) {
                  the file, so do not reorder them",
                 first.source, first.volume, mounted.source, mounted.volume
             );
-            journal.push(Problem::new(Code::Noted, *place, &Path::Root.key("services"), message));
+            journal.push(Problem::new(Code::Differs, *place, &Path::Root.key("services"), message));
         }
     }
 }
 
 /// Viewers can read configs, and nothing in the file says that a mount becomes one.
-fn note_readable_secrets(usages: &IndexMap<String, Usage>, journal: &mut Journal) {
+fn warn_of_readable_secrets(usages: &IndexMap<String, Usage>, journal: &mut Journal) {
     for Usage { mounted, place, .. } in usages.values().filter(|usage| usage.as_config().is_some()) {
         if matches!(mounted.source.rsplit_once('.'), Some((_, "env" | "key"))) {
             let message = format!(
                 "`{}` is stored as a config, which every viewer of the stack can read: list it under `secrets` if it has credentials",
                 mounted.source
             );
-            journal.push(Problem::new(Code::Noted, *place, &Path::Root.key("services"), message));
+            journal.push(Problem::new(Code::Differs, *place, &Path::Root.key("services"), message));
         }
     }
 }

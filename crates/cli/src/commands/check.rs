@@ -5,7 +5,7 @@ use stack_stackfile::{docker_stack, parse, sarif};
 use crate::arguments::{CheckArguments, CheckFormat};
 use crate::failure::{ExitCode, Failure};
 use crate::output;
-use crate::stack_files::{Inputs, print_diagnostics, stack_file_failure};
+use crate::stack_files::{Inputs, print_diagnostics, print_with_notes, stack_file_failure};
 
 pub fn check(arguments: &CheckArguments) -> Result<ExitCode, Failure> {
     let gathered = Inputs::read(&arguments.files)?;
@@ -29,6 +29,7 @@ pub fn check(arguments: &CheckArguments) -> Result<ExitCode, Failure> {
         Err(diagnostics) => diagnostics,
     };
     match arguments.format {
+        CheckFormat::Text if arguments.verbose => print_with_notes(diagnostics),
         CheckFormat::Text => print_diagnostics(diagnostics),
         CheckFormat::Json => output::json(diagnostics)?,
         CheckFormat::Sarif => output::json(&sarif(diagnostics, env!("CARGO_PKG_VERSION")))?,

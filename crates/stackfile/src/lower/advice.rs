@@ -21,6 +21,7 @@ pub(super) fn advise(spec: &StackSpec, top: &Fields<'_>, journal: &mut Journal) 
     for (name, service) in &spec.services {
         canary_shares_volume(spec, service, &services.fields(name.as_str()), journal);
         steps_miss_anonymous_volume(service, &services.fields(name.as_str()), journal);
+        super::one_host::advise(spec, service, &services.fields(name.as_str()), journal);
         if service.update.order != UpdateOrder::StartFirst {
             continue;
         }
@@ -103,7 +104,7 @@ fn one_writer(spec: &StackSpec, service: &ServiceSpec) -> Option<&'static str> {
 }
 
 /// Whether the user has constrained the service to specific hosts.
-fn is_pinned(service: &ServiceSpec) -> bool {
+pub(super) fn is_pinned(service: &ServiceSpec) -> bool {
     service.mode.slots().is_none()
         || service.placement.constraints.iter().any(|constraint| {
             let attribute = constraint.attribute.as_str();

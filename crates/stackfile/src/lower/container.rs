@@ -491,7 +491,7 @@ fn logging(fields: &Fields<'_>, journal: &mut Journal) -> Logging {
     if UNSUPPORTED_LOG_DRIVERS.contains(&name) || name.contains('/') {
         journal.push(
             Problem::new(
-                Code::Noted,
+                Code::Differs,
                 node.place,
                 &path,
                 format!(

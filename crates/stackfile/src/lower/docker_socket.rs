@@ -10,7 +10,7 @@ use crate::code::Code;
 use crate::diagnostic::{Journal, Problem};
 use crate::tree::Node;
 
-const KEY: &str = "x-stack-docker-socket";
+pub(super) const KEY: &str = "x-stack-docker-socket";
 
 /// Points all mounts of the Docker socket at the selected socket. A service without such a mount gets one at the usual
 /// path.

@@ -14,6 +14,7 @@ mod isolation;
 mod lifecycle;
 mod limits;
 mod mounts;
+mod one_host;
 mod pre_start;
 pub(crate) mod read;
 mod releases;
@@ -31,7 +32,6 @@ use stack_model::{FileContents, FileKind, ServiceName, StackName, StackSpec};
 
 use crate::code::Code;
 use crate::diagnostic::{Journal, Path, Problem, did_you_mean};
-use crate::schema::resources::VOLUME_OF_ITS_HOST;
 use crate::tree::{Entry, Node};
 use read::Fields;
 use service::TakenPorts;
@@ -174,7 +174,7 @@ fn shared_ports(
                     port.protocol.as_str()
                 ),
             )
-            .hint("a published port can belong to only one service: choose another port for one of the two"),
+            .hint("a published port can belong to only one service: choose another port for one of the two, or give the one that you do not run `profiles: [other]`"),
         );
     }
 }
@@ -314,7 +314,7 @@ fn other_option(key: &str, entry: &Entry, path: &Path<'_>, journal: &mut Journal
     let reject = |code, problem| Problem::new(code, entry.key_place, path, problem);
     let rejected = || format!("the network option `{key}` does not apply to an overlay network");
     journal.push(if key == "com.docker.network.bridge.name" {
-        reject(Code::Noted, format!("`{key}` has no effect: hosts choose the names of their bridges"))
+        reject(Code::Differs, format!("`{key}` has no effect: hosts choose the names of their bridges"))
             .hint("host firewall rules that refer to this interface do not apply")
     } else if let Some((_, reason)) = INAPPLICABLE_OPTIONS.iter().find(|(name, _)| *name == key) {
         reject(Code::Refused, rejected()).hint(*reason)
@@ -409,19 +409,21 @@ fn volume(fields: &Fields<'_>, journal: &mut Journal) -> VolumeSpec {
         (name, _) => name,
     };
     let driver = fields.text("driver", journal).filter(|driver| !driver.is_empty());
-    if let Some(driver) = driver.as_deref()
-        && rules::volume_driver(driver).is_err()
-    {
+    let plugin = driver.as_deref().filter(|driver| rules::volume_driver(driver).is_err());
+    if let Some(driver) = plugin {
         let hint = match did_you_mean(driver, ["local"]) {
             Some(meant) => format!("did you mean `{meant}`?"),
-            None => VOLUME_OF_ITS_HOST.to_owned(),
+            None => "remove `driver` and `driver_opts`, and add `x-stack-standby: {failover: auto, mode: sync, size: 10G}` if the \
+                     data must survive its host. Or mount the storage on the hosts, and use its path: `/mnt/data:/data`"
+                .to_owned(),
         };
         unknown_driver(fields, "volume", hint, journal);
     }
     VolumeSpec {
         name,
+        // The options of a plugin would only add follow-up errors.
+        driver_options: if plugin.is_some() { BTreeMap::new() } else { volume_options(fields, journal) },
         driver,
-        driver_options: volume_options(fields, journal),
         labels: fields.pairs("labels", journal),
         external,
         start_empty: service::is_chosen(fields, "x-stack-when-lost", ["wait", "start-empty"], journal),
@@ -445,7 +447,7 @@ fn volume_options(fields: &Fields<'_>, journal: &mut Journal) -> BTreeMap<String
                 key,
                 Code::Refused,
                 "the option `size` is not supported: a host directory has no size limit".to_owned(),
-                "use `type: tmpfs` with `o: size=64m`, or mount storage of that size on the hosts".to_owned(),
+                "remove it; for a limit use `type: tmpfs` with `o: size=64m`, or mount storage of that size on the hosts".to_owned(),
             ),
             _ => reject(
                 key,

@@ -8,8 +8,6 @@ use super::{DRIVER_OPTIONS, LIST_OR_MAPPING, Object, TEXT_OR_LIST, field};
 const SECRET_DRIVER: Support =
     Refused("the cluster stores its secrets itself", "use `file`, `environment` or `external: true`");
 /// The hint for volume settings that need more than a host directory.
-pub(crate) const VOLUME_OF_ITS_HOST: &str = "omit it: volumes are local directories; mount other storage on the hosts and bind-mount its absolute path \
-     (`/mnt/data:/data`)";
 const GATEWAY: Support = Refused("each host is the gateway for its own containers", "omit it");
 const IP_RANGE: Support = Refused("the cluster assigns all addresses of an overlay network", "set only `subnet`");
 const IPAM_OPTIONS: Support = Refused("the cluster assigns the addresses", "omit it");

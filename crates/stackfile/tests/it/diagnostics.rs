@@ -59,6 +59,10 @@ const CASES: &[(&str, &str)] = &[
         "memory_in_bytes",
         "services: {web: {image: 'nginx:1', mem_limit: 64}, db: {image: 'db:1', deploy: {resources: {limits: {memory: 512}}}}}\n",
     ),
+    (
+        "one_host",
+        "services:\n  proxy:\n    image: 'proxy:1'\n    ports: ['127.0.0.1:80:80']\n    volumes: ['/var/run/docker.sock:/var/run/docker.sock']\n",
+    ),
     ("old_boolean", "services: {web: {image: 'nginx:1', tty: yes, init: off}}\n"),
     ("nothing_for_a_text", "services:\n  web:\n    image:\n    user:\n"),
     ("missing_key", "services: {web: {image: 'nginx:1', volumes: [{target: /data}], devices: [{target: /dev/x}]}}\n"),

@@ -623,3 +623,51 @@ services:
     assert_eq!([&sidecar["network"], &sidecar["pid"], &sidecar["ipc"]], [true, true, false]);
     assert_eq!(keys(&sidecar["starts_after"]), ["client"]);
 }
+
+fn codes_of(service: &str) -> Vec<&'static str> {
+    let parsed = parse_beside(&format!("services:\n  web: {{image: 'web:1', {service}}}"), "/srv/shop").unwrap();
+    parsed.warnings.iter().filter(|found| !found.code.is_note()).map(|found| found.code.as_str()).collect()
+}
+
+#[test]
+fn only_what_changes_behaviour_or_data_is_a_warning() {
+    const SOCKET: &str = "volumes: ['/var/run/docker.sock:/var/run/docker.sock']";
+    let placed = |constraint: &str| format!("deploy: {{placement: {{constraints: ['{constraint}']}}}}");
+    for (service, expected) in [
+        ("container_name: web, ports: [2222:22], init: yes, attach: false".to_owned(), None),
+        ("logging: {driver: awslogs}".to_owned(), Some("E0913")),
+        ("volumes: ['./a/b:/a', './a-b:/b']".to_owned(), Some("E0913")),
+        ("ports: ['127.0.0.1:80:80']".to_owned(), Some("E0914")),
+        (format!("ports: ['127.0.0.1:80:80'], {}", placed("node.hostname == a")), None),
+        (SOCKET.to_owned(), Some("E0914")),
+        (format!("{SOCKET}, x-stack-docker-socket: read-write"), None),
+        (format!("{SOCKET}, deploy: {{mode: global}}"), None),
+        (format!("{SOCKET}, {}", placed("node.role == manager")), None),
+    ] {
+        assert_eq!(codes_of(&service), Vec::from_iter(expected), "{service}");
+    }
+}
+
+#[test]
+fn notes_do_not_crowd_out_a_warning() {
+    let mut text = "services:\n".to_owned();
+    text.extend((0..300).map(|number| format!("  s{number}: {{image: web}}\n")));
+    text.push_str("  z: {image: 'web:1', logging: {driver: awslogs}}");
+    let warnings = parse_beside(&text, "/srv/shop").unwrap().warnings;
+    let shown: Vec<_> =
+        warnings.iter().filter(|found| !found.code.is_note()).map(|found| found.code.as_str()).collect();
+    assert_eq!(shown, ["E0913"]);
+}
+
+#[test]
+fn one_cause_gives_one_diagnostic() {
+    let extended =
+        project("services: {a: {extends: {file: base.yml, service: x}}, b: {extends: {file: ./base.yml, service: x}}}")
+            .file("base.yml", "services: {x: {image: 'web:1', volumes: ['/srv:/srv:roz']}}");
+    assert_eq!(extended.parse().unwrap().1.matches("[E0908]").count(), 1);
+    let plugin = project(
+        "services: {a: {image: 'web:1'}}\nvolumes: {v: {driver: rexray/dobs, driver_opts: {size: 1, repl: 2}}}",
+    );
+    let errors = plugin.parse().unwrap_err();
+    assert!(errors.contains("remove `driver` and `driver_opts`") && errors.ends_with("1 error\n"), "{errors}");
+}
