@@ -46,6 +46,8 @@ pub struct ClusterNetwork {
     pub labels: BTreeMap<String, String>,
     /// The attached hosts, each with its name and underlay address.
     pub peers: Vec<(String, String)>,
+    /// Those of its hosts, services and containers.
+    pub addresses: Vec<std::net::IpAddr>,
 }
 
 /// An overlay network to create.

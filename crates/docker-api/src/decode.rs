@@ -183,11 +183,12 @@ impl Filters {
 
     /// Whether the labels match every `label` filter and no `label!` filter. Each is `key` or `key=value`.
     pub fn match_labels<'a>(&self, label: impl Fn(&str) -> Option<&'a str>) -> bool {
-        let has = |requested: &String| match requested.split_once('=') {
-            None => label(requested).is_some(),
-            Some((key, value)) => label(key) == Some(value),
-        };
-        self.values("label").iter().all(has) && !self.values("label!").iter().any(has)
+        self.match_pairs("label", &label) && !self.values("label!").iter().any(|requested| has_pair(requested, &label))
+    }
+
+    /// Whether a map has each `KEY` or `KEY=VALUE` of a filter.
+    pub fn match_pairs<'a>(&self, filter: &str, get: impl Fn(&str) -> Option<&'a str>) -> bool {
+        self.values(filter).iter().all(|requested| has_pair(requested, &get))
     }
 
     /// Parses the `until` filter: a date, a time, Unix seconds, or a duration before now such as `24h`. The earliest of
@@ -203,6 +204,13 @@ impl Filters {
     /// Like `until_time`, in whole Unix seconds.
     pub fn until(&self) -> Result<Option<i64>, DecodeError> {
         Ok(self.until_time()?.map(jiff::Timestamp::as_second))
+    }
+}
+
+fn has_pair<'a>(requested: &str, get: impl Fn(&str) -> Option<&'a str>) -> bool {
+    match requested.split_once('=') {
+        None => get(requested).is_some(),
+        Some((key, value)) => get(key) == Some(value),
     }
 }
 

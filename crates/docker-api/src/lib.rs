@@ -40,6 +40,7 @@ pub use crate::error::ApiError;
 pub use crate::listener::{Connection, ConnectionState, DockerListener};
 pub use crate::read_only::{ReadOnly, read_only};
 pub use crate::routes::Name;
+pub use crate::version::{ApiVersion, DOCKER_29};
 
 /// Information about the daemon.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

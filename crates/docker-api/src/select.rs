@@ -78,8 +78,9 @@ impl Pattern {
 const STATES: [&str; 7] = ["created", "running", "paused", "restarting", "removing", "exited", "dead"];
 const HEALTH: [&str; 4] = ["starting", "healthy", "unhealthy", "none"];
 /// The supported filters.
-const FILTERS: [&str; 17] = [
+const FILTERS: [&str; 18] = [
     "ancestor",
+    "annotation",
     "before",
     "exited",
     "expose",
@@ -194,6 +195,7 @@ impl ListRequest {
         (self.all || matches!(status, "running" | "paused" | "restarting"))
             && (states.is_empty() || states.iter().any(|requested| requested == status))
             && self.filters.match_labels(|key| container.labels.get(key).map(String::as_str))
+            && self.filters.match_pairs("annotation", |key| container.config.annotations.get(key).map(String::as_str))
             && any(&self.names, &[&container.name, &slashed])
             && any(&self.ids, &[container.id.as_str()])
             && self.wants_by_value(container)

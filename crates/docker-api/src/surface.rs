@@ -7,7 +7,7 @@ use crate::error::ApiError;
 /// Docker routes that are not implemented yet. In the patterns, `{}` matches one path component, and `{..}` matches one
 /// or more.
 const NOT_YET: &[(&str, &[&str])] = &[
-    ("GET", &["plugins", "plugins/privileges", "plugins/{..}/json"]),
+    ("GET", &["images/{..}/attestations", "plugins", "plugins/privileges", "plugins/{..}/json"]),
     ("PUT", &["volumes/{}"]),
     (
         "POST",

@@ -1,19 +1,26 @@
 //! Pure. The API version of a request: `/v1.41/containers/json`, or the newest one.
+//!
+//! Responses keep the fields that Docker has dropped since 1.52. Programs that negotiate, or send no version, would otherwise break
+//! when the daemon is upgraded.
 
 use std::fmt;
 
 /// The newest supported version.
-pub const NEWEST: ApiVersion = ApiVersion { major: 1, minor: 51 };
+pub const NEWEST: ApiVersion = ApiVersion { major: 1, minor: 57 };
 /// The oldest supported version.
 pub const OLDEST: ApiVersion = ApiVersion { major: 1, minor: 24 };
 /// Since this version, containers share their IPC namespace only on request.
 pub const PRIVATE_IPC: ApiVersion = ApiVersion { major: 1, minor: 40 };
 /// Since this version, the bridge netfilter fields are omitted.
 pub const WITHOUT_BRIDGE_FILTER: ApiVersion = ApiVersion { major: 1, minor: 50 };
+/// The first version of Docker 29. It adds summaries of disk usage, the status of networks, and swap settings of services.
+pub const DOCKER_29: ApiVersion = ApiVersion { major: 1, minor: 52 };
+/// Since this version, an update changes the I/O limits of devices.
+pub const DEVICE_UPDATES: ApiVersion = ApiVersion { major: 1, minor: 55 };
 /// The Docker release whose API this implements. Clients compare it with their minimum version.
-pub const DOCKER_RELEASE: &str = "28.5.2";
+pub const DOCKER_RELEASE: &str = "29.9.3";
 /// [`NEWEST`] as a string.
-pub const NEWEST_TEXT: &str = "1.51";
+pub const NEWEST_TEXT: &str = "1.57";
 /// [`OLDEST`] as a string.
 pub const OLDEST_TEXT: &str = "1.24";
 
@@ -84,7 +91,7 @@ mod tests {
     #[test]
     fn too_new_and_too_old_versions_are_reported() {
         let text = |path| negotiate(path).unwrap_err().to_string();
-        assert_eq!(text("/v1.52/_ping"), "client version 1.52 is too new. Maximum supported API version is 1.51");
+        assert_eq!(text("/v1.58/_ping"), "client version 1.58 is too new. Maximum supported API version is 1.57");
         assert!(
             text("/v1.23/_ping").starts_with("client version 1.23 is too old. Minimum supported API version is 1.24")
         );

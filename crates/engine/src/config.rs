@@ -166,6 +166,9 @@ pub struct ContainerConfig {
     pub shm_size: Option<u64>,
     /// From -1000 to 1000.
     pub oom_score_adj: Option<i32>,
+    /// The file mode creation mask of its processes, also of execs and health checks. Default: 022.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub umask: Option<u32>,
     pub network_mode: NetworkMode,
     /// The networks to join if the mode is [`NetworkMode::Networks`].
     pub networks: Vec<NetworkEndpoint>,
@@ -258,7 +261,7 @@ pub struct Resources {
 pub struct BlkioWeight {
     /// The device path on the host, such as `/dev/sda`.
     pub device: String,
-    /// From 10 to 1000.
+    /// From 10 to 1000. 0 resets it.
     pub weight: u16,
 }
 
@@ -268,7 +271,7 @@ pub struct BlkioThrottle {
     /// The device path on the host, such as `/dev/sda`.
     pub device: String,
     pub what: BlkioLimit,
-    /// The limit per second.
+    /// The limit per second. 0 resets it.
     pub rate: u64,
 }
 

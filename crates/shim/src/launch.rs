@@ -345,6 +345,9 @@ pub struct Process {
     /// The SELinux label. `None`: the policy's default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub label: Option<String>,
+    /// The file mode creation mask. `None`: 022.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub umask: Option<u32>,
 }
 
 /// An AppArmor profile for a process.

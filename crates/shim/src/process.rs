@@ -116,6 +116,9 @@ pub fn become_user(process: &Process, prepared: &mut Prepared) -> Result<(), Fai
         move || what
     };
     syscalls::forbid_dumping().during(step("make the process non-dumpable"))?;
+    if let Some(mask) = process.umask {
+        nix::sys::stat::umask(nix::sys::stat::Mode::from_bits_truncate(mask));
+    }
     // Do this before the seccomp filter and the user switch can prevent it.
     if let (Some(confinement), Some(confiner)) = (&process.confinement, prepared.confiner.take()) {
         confiner.apply(confinement)?;

@@ -32,7 +32,12 @@ pub async fn remove(swarm: &Swarm, name: String) -> Result<(), ClusterError> {
 fn from_view(view: NetworkView) -> ClusterNetwork {
     let mut labels = view.labels;
     labels.extend(view.stack.map(|stack| (NAMESPACE.to_owned(), stack.to_string())));
+    let addresses = (view.hosts.iter().map(|host| &host.addresses))
+        .chain(view.services.iter().map(|service| &service.addresses))
+        .chain(view.tasks.iter().map(|task| &task.addresses))
+        .chain(view.guests.iter().map(|container| &container.addresses));
     ClusterNetwork {
+        addresses: addresses.flatten().filter_map(|address| address.parse().ok()).collect(),
         name: view.name,
         vni: view.vni,
         subnets: view.subnets.iter().filter_map(|subnet| subnet.parse().ok()).collect(),

@@ -63,6 +63,12 @@ pub fn tool(name: &str) -> PathBuf {
     path
 }
 
+/// Skips the test unless [`tool`] finds it. For tests that need it only after their set-up.
+#[track_caller]
+pub fn require_tool(name: &str) {
+    drop(tool(name));
+}
+
 /// A command for a program that the setup unpacks instead of installing. Skips the test if it is missing.
 #[must_use]
 #[track_caller]

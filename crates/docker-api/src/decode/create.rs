@@ -27,7 +27,7 @@ pub use self::networking::{endpoint, overlay_endpoint};
 use super::json;
 use crate::error::ApiError;
 use crate::host::Online;
-use crate::version::{ApiVersion, PRIVATE_IPC};
+use crate::version::{ApiVersion, DEVICE_UPDATES, PRIVATE_IPC};
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CreationError {
@@ -493,13 +493,26 @@ pub fn decode_update(
     body: &[u8],
     config: &ContainerConfig,
     world: &HostContext,
+    version: ApiVersion,
 ) -> Result<(ContainerChange, Vec<String>), ApiError> {
+    const DEVICE_LISTS: [&str; 5] = [
+        "BlkioWeightDevice",
+        "BlkioDeviceReadBps",
+        "BlkioDeviceWriteBps",
+        "BlkioDeviceReadIOps",
+        "BlkioDeviceWriteIOps",
+    ];
     let now = &config.resources;
     let wrong = |error: serde_json::Error| ApiError::Body { problem: error.to_string() };
     let document: Value = json::parse(body)?;
     check_words(&document)?;
     let older: OlderHostConfig = json::from_value(document.clone()).map_err(wrong)?;
-    let host: HostConfig = json::from_value(document).map_err(wrong)?;
+    let mut host: HostConfig = json::from_value(document).map_err(wrong)?;
+    // Earlier clients send empty lists, and mean no change.
+    if version < DEVICE_UPDATES {
+        (host.blkio_weight_device, host.blkio_device_read_bps, host.blkio_device_write_bps) = (None, None, None);
+        (host.blkio_device_read_iops, host.blkio_device_write_iops) = (None, None);
+    }
     let restart = match &host.restart_policy {
         Some(policy) if policy.name.is_some_and(|name| name != RestartPolicyNameEnum::EMPTY) => {
             Some(restart_policy(policy)?)
@@ -508,8 +521,12 @@ pub fn decode_update(
     };
     let resources = resources::changed(&host, now, world)?;
     // Inspect reports a removed CPU quota using the value that the client sent, and an unlimited pids limit as zero.
-    let mut asked = config.asked.clone().filter(|_| host.cpu_quota.is_some() || host.pids_limit.is_some());
+    let mut asked = config.asked.clone();
     if let Some(asked) = &mut asked {
+        let sent = serde_json::to_value(&host).map_err(wrong)?;
+        for (field, list) in DEVICE_LISTS.into_iter().filter_map(|field| Some((field, sent.get(field)?))) {
+            asked["HostConfig"][field] = list.clone();
+        }
         if let Some(quota) = host.cpu_quota {
             asked["HostConfig"]["CpuQuota"] = quota.into();
         }
@@ -517,6 +534,7 @@ pub fn decode_update(
             asked["HostConfig"]["PidsLimit"] = limit.max(0).into();
         }
     }
+    let asked = asked.filter(|asked| Some(asked) != config.asked.as_ref());
     let change = ContainerChange { resources: Some(resources).filter(|changed| changed != now), restart, asked };
     Ok((change, older.warnings()))
 }

@@ -404,7 +404,9 @@ fn errors_use_dockers_wording() {
         assert!(text(wrong.clone()).starts_with(words), "{wrong}: {}", text(wrong.clone()));
     }
     assert_eq!(host(json!({"CpusetCpus": "0-1, 3"})).resources.cpuset_cpus.as_deref(), Some("0-1, 3"));
-    let update = |body: Value| decode_update(body.to_string().as_bytes(), &ContainerConfig::default(), &world());
+    let update = |body: Value| {
+        decode_update(body.to_string().as_bytes(), &ContainerConfig::default(), &world(), crate::version::NEWEST)
+    };
     assert!(update(json!({"RestartPolicy": {"Name": "often"}})).unwrap_err().to_string().contains("'often'"));
     let warned = |body: Value| update(body).unwrap().1;
     assert_eq!(warned(json!({"Memory": 67_108_864, "MemorySwap": -1})), Vec::<String>::new());
@@ -441,4 +443,19 @@ proptest::proptest! {
             }
         }
     }
+}
+
+#[test]
+fn an_update_replaces_only_the_device_limits_that_it_lists() {
+    let limit = |rate: u64| json!([{"Path": "/dev/sda", "Rate": rate}]);
+    let config =
+        host(json!({"BlkioDeviceReadBps": limit(1), "BlkioDeviceWriteBps": limit(2), "BlkioDeviceReadIOps": limit(3)}));
+    let body =
+        json!({"BlkioDeviceReadBps": [], "BlkioDeviceWriteBps": null, "BlkioDeviceReadIOps": limit(4)}).to_string();
+    let update = |minor| decode_update(body.as_bytes(), &config, &world(), ApiVersion { major: 1, minor }).unwrap().0;
+    assert_eq!((update(54).resources, update(54).asked), (None, None));
+    let change = update(55);
+    assert_eq!(change.resources.unwrap().blkio_throttles.iter().map(|one| one.rate).collect::<Vec<_>>(), [2, 4]);
+    let shown = &change.asked.unwrap()["HostConfig"];
+    assert_eq!((&shown["BlkioDeviceReadBps"], &shown["BlkioDeviceWriteBps"]), (&json!([]), &limit(2)));
 }

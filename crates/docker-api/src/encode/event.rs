@@ -148,6 +148,9 @@ pub fn messages(event: &Event) -> Vec<Message> {
                 attributes.insert("name".to_owned(), subject.name.clone());
                 attributes.insert("image".to_owned(), subject.image.clone());
                 attributes.extend(own(more));
+                if subject.restarting && action == "die" {
+                    attributes.insert("restarting".to_owned(), "true".to_owned());
+                }
                 let mut made = message(event.time, Type::CONTAINER, action, id.as_str(), attributes);
                 made.from = Some(subject.image.clone());
                 made
@@ -308,7 +311,7 @@ mod tests {
 
     fn actor() -> EventSubject {
         let labels = [("tier".to_owned(), "front".to_owned())].into();
-        EventSubject { name: "web".to_owned(), image: "made:1".to_owned(), labels }
+        EventSubject { restarting: false, name: "web".to_owned(), image: "made:1".to_owned(), labels }
     }
 
     #[test]

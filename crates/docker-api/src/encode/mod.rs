@@ -1,10 +1,13 @@
 //! Pure. Converts the engine's values to documents of the Docker API.
 
+mod address_usage;
 pub mod build;
 pub mod commit;
 pub mod container;
+pub mod disk_usage;
 pub mod event;
 pub mod fill;
+pub mod framing;
 pub mod image;
 pub mod network;
 pub mod path_stat;
@@ -14,3 +17,5 @@ pub mod samples;
 pub mod statistics;
 pub mod system;
 pub mod text;
+
+pub use address_usage::address_usage;

@@ -242,7 +242,7 @@ mod tests {
         assert!(document["Runtimes"].get(document["DefaultRuntime"].as_str().unwrap()).is_some(), "{document}");
         assert_eq!(document["Warnings"][0], "careful");
         let document = serde_json::to_value(version(&daemon, &host)).unwrap();
-        assert_eq!((&document["ApiVersion"], &document["MinAPIVersion"]), (&"1.51".into(), &"1.24".into()));
+        assert_eq!((&document["ApiVersion"], &document["MinAPIVersion"]), (&"1.57".into(), &"1.24".into()));
         assert_eq!(document["Components"][0]["Details"]["KernelVersion"], "6.1");
         assert_eq!(document["Components"][1]["Version"], "0.1.0");
     }

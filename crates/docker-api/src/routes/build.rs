@@ -47,7 +47,9 @@ pub async fn build(
             return Err(error);
         }
     };
-    if let Some(session) = parameters.text("session").filter(|_| parameters.text("version") == Some("2")) {
+    // Libraries open a session only for credentials, and send the context in the body.
+    let is_in_session = parameters.text("version") == Some("2") && parameters.text("remote") == Some("client-session");
+    if let Some(session) = parameters.text("session").filter(|_| is_in_session) {
         drain(body).await;
         return Ok(with_session(&daemon, session.to_owned(), asked));
     }

@@ -4,9 +4,9 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use axum::Json;
 use axum::extract::{Path, Request, State};
 use axum::http::StatusCode;
+use axum::{Extension, Json};
 use bollard_stubs::models::{ContainerPruneResponse, ContainerSummary, ContainerUpdateResponse, ImageConfig};
 use stack_engine::RemoveOptions;
 use stack_engine::container::{
@@ -28,6 +28,7 @@ use crate::encode::system::default_runtime;
 use crate::encode::text::signed;
 use crate::error::ApiError;
 use crate::select::{self, ListRequest};
+use crate::version::ApiVersion;
 use crate::{Daemon, error};
 
 impl Daemon {
@@ -310,12 +311,13 @@ pub async fn rename(
 /// `POST /containers/{id}/update`: changes only the fields in the body.
 pub async fn update(
     State(daemon): State<Daemon>,
+    Extension(version): Extension<ApiVersion>,
     Name(name): Name,
     mut request: Request,
 ) -> Result<Json<ContainerUpdateResponse>, ApiError> {
     let body = bytes(&mut request).await?;
     let container = daemon.container(&name)?;
-    let (change, warnings) = decode_update(&body, &container.config, &HostContext::of_host())?;
+    let (change, warnings) = decode_update(&body, &container.config, &HostContext::of_host(), version)?;
     daemon.engine.update(&container.id, change).await?;
     Ok(Json(ContainerUpdateResponse { warnings: Some(warnings) }))
 }

@@ -252,7 +252,12 @@ async fn import(
 }
 
 /// `POST /images/load`.
-pub async fn load(State(daemon): State<Daemon>, request: Request) -> Result<Response, ApiError> {
+pub async fn load(
+    State(daemon): State<Daemon>,
+    parameters: Parameters,
+    request: Request,
+) -> Result<Response, ApiError> {
+    let platform = requested_platform(&parameters)?;
     let (response, receiver) = mpsc::unbounded_channel();
     let images = match daemon.engine.images().load(reader(request.into_body())).await {
         Ok(images) => images,
@@ -271,6 +276,10 @@ pub async fn load(State(daemon): State<Daemon>, request: Request) -> Result<Resp
         for text in texts {
             let _ = response.send(serde_json::json!({ "stream": text }));
         }
+        if let Some(Err(error)) = platform.as_ref().map(|platform| check_platform(&image, image.id.as_str(), platform))
+        {
+            let _ = response.send(failure(&full_text(&error)));
+        }
     }
     Ok(lines(receiver))
 }
@@ -287,27 +296,27 @@ pub async fn get(State(daemon): State<Daemon>, parameters: Parameters) -> Result
 /// Rejects a requested platform that differs from the images' platform, because a host stores only one platform per
 /// image.
 pub(super) fn check_named_platform(daemon: &Daemon, names: &[String], parameters: &Parameters) -> Result<(), ApiError> {
+    let Some(platform) = requested_platform(parameters)? else { return Ok(()) };
+    names.iter().try_for_each(|name| check_platform(&daemon.engine.images().get(name)?, name, &platform))
+}
+
+/// The parameter `platform` as `OS/ARCHITECTURE`. Like Docker without the containerd image store, it accepts only one.
+fn requested_platform(parameters: &Parameters) -> Result<Option<String>, ApiError> {
     #[derive(serde::Deserialize)]
     struct RequestedPlatform {
         os: String,
         architecture: String,
     }
-    let texts = parameters.all("platform");
-    if texts.len() > 1 {
+    if parameters.all("platform").len() > 1 {
         return Err(ApiError::NotSupported { what: "more than one platform of an image".to_owned() });
     }
-    for text in texts {
-        let requested: RequestedPlatform = serde_json::from_str(&text).map_err(|_| DecodeError::Parameter {
-            name: "platform",
-            value: text.chars().take(80).collect(),
-            expected: r#"JSON such as {"os":"linux","architecture":"arm64"}"#,
-        })?;
-        for name in names {
-            let image = daemon.engine.images().get(name)?;
-            check_platform(&image, name, &format!("{}/{}", requested.os, requested.architecture))?;
-        }
-    }
-    Ok(())
+    let Some(text) = parameters.text("platform") else { return Ok(None) };
+    let requested: RequestedPlatform = serde_json::from_str(text).map_err(|_| DecodeError::Parameter {
+        name: "platform",
+        value: text.chars().take(80).collect(),
+        expected: r#"JSON such as {"os":"linux","architecture":"arm64"}"#,
+    })?;
+    Ok(Some(format!("{}/{}", requested.os, requested.architecture)))
 }
 
 /// Responds with an archive of images.

@@ -1,8 +1,8 @@
 //! `/networks`.
 
-use axum::Json;
 use axum::extract::{Request, State};
 use axum::http::StatusCode;
+use axum::{Extension, Json};
 use bollard_stubs::models::{
     NetworkConnectRequest, NetworkCreateRequest, NetworkCreateResponse, NetworkDisconnectRequest, NetworkInspect,
     NetworkPruneResponse,
@@ -20,9 +20,10 @@ use crate::cluster::{ClusterNetwork, Part};
 use crate::decode::create::{endpoint, overlay_endpoint};
 use crate::decode::network::{NewNetwork, PREDEFINED, decode, without_effect};
 use crate::decode::{Filters, Parameters, json};
-use crate::encode::network as encode;
 use crate::encode::text::identifier;
+use crate::encode::{address_usage, network as encode};
 use crate::error::ApiError;
+use crate::version::{ApiVersion, DOCKER_29};
 
 /// Parses a required body.
 async fn body<T: DeserializeOwned>(request: &mut Request) -> Result<T, ApiError> {
@@ -166,6 +167,7 @@ pub async fn list(State(daemon): State<Daemon>, parameters: Parameters) -> Resul
 /// `GET /networks/{id}`.
 pub async fn inspect(
     State(daemon): State<Daemon>,
+    Extension(version): Extension<ApiVersion>,
     Name(name): Name,
     parameters: Parameters,
 ) -> Result<Json<NetworkInspect>, ApiError> {
@@ -175,7 +177,11 @@ pub async fn inspect(
     if scope == Some("swarm") && is_host && daemon.cluster.part().await == Part::Controller {
         scope = None;
     }
-    Ok(Json(daemon.network(&name, true, scope).await?.document))
+    let NetworkEntry { mut document, between, is_template, .. } = daemon.network(&name, true, scope).await?;
+    if version >= DOCKER_29 && !is_template {
+        document.status = Some(address_usage(&document, &between.map(|one| one.addresses).unwrap_or_default()));
+    }
+    Ok(Json(document))
 }
 
 /// `POST /networks/create`.

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use axum::body::Body;
 use axum::extract::State;
-use axum::http::{HeaderName, header};
+use axum::http::{HeaderMap, HeaderName, header};
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
 use bollard_stubs::models::SystemVersion;
@@ -18,6 +18,7 @@ use tokio_stream::wrappers::BroadcastStream;
 use crate::Daemon;
 use crate::decode::{DecodeError, Parameters};
 use crate::encode::event::{EventFilter, Message, messages};
+use crate::encode::framing::framing;
 use crate::encode::system::{self, Counts, Hardware};
 use crate::error::ApiError;
 use crate::host::Host;
@@ -80,7 +81,12 @@ pub async fn info(
 }
 
 /// `GET /events`: streams the events between `since` and `until` as JSON documents.
-pub async fn events(State(daemon): State<Daemon>, parameters: Parameters) -> Result<Response, ApiError> {
+pub async fn events(
+    State(daemon): State<Daemon>,
+    parameters: Parameters,
+    headers: HeaderMap,
+) -> Result<Response, ApiError> {
+    let (content_type, separator) = framing(headers.get_all(header::ACCEPT).iter().filter_map(|one| one.to_str().ok()));
     let filter = EventFilter::decode(parameters.filters()?)?;
     let now = jiff::Timestamp::now();
     let (since, until) = (parameters.moment("since", now)?, parameters.moment("until", now)?);
@@ -113,11 +119,12 @@ pub async fn events(State(daemon): State<Daemon>, parameters: Parameters) -> Res
         let mut lines = Vec::new();
         let is_wanted = |message: &&Message| until.is_none_or(|until| message.time() <= until) && filter.wants(message);
         for message in batch?.iter().filter(is_wanted) {
+            lines.extend(separator);
             serde_json::to_writer(&mut lines, message)?;
             lines.push(b'\n');
         }
         Ok::<_, io::Error>(Bytes::from(lines))
     });
     let lines = lines.try_filter(|lines| std::future::ready(!lines.is_empty()));
-    Ok(([(header::CONTENT_TYPE, "application/json")], Body::from_stream(lines)).into_response())
+    Ok(([(header::CONTENT_TYPE, content_type)], Body::from_stream(lines)).into_response())
 }

@@ -5,11 +5,11 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::Json;
 use axum::body::Body;
 use axum::extract::State;
 use axum::http::header;
 use axum::response::{IntoResponse as _, Response};
+use axum::{Extension, Json};
 use bollard_stubs::models::{ChangeType, FilesystemChange};
 use bytes::Bytes;
 use futures::StreamExt as _;
@@ -25,12 +25,14 @@ use super::Name;
 use super::images::{blocking, shared_layers, shared_size};
 use crate::Daemon;
 use crate::decode::Parameters;
+use crate::encode::disk_usage::{self, Form, Usage};
 use crate::encode::image::{Configuration, summary};
 use crate::encode::network as encode;
 use crate::encode::statistics::{Sample, document, host_cpu};
 use crate::encode::text::signed;
 use crate::error::ApiError;
 use crate::top::{self, Columns};
+use crate::version::{ApiVersion, DOCKER_29};
 
 /// Interval between samples.
 const PERIOD: Duration = Duration::from_secs(1);
@@ -116,9 +118,17 @@ pub async fn top(
 }
 
 /// `GET /system/df`: disk usage.
-pub async fn disk(State(daemon): State<Daemon>, parameters: Parameters) -> Result<Json<Value>, ApiError> {
+pub async fn disk(
+    State(daemon): State<Daemon>,
+    Extension(version): Extension<ApiVersion>,
+    parameters: Parameters,
+) -> Result<Json<Value>, ApiError> {
     let kinds = parameters.all("type");
-    let wants = move |kind: &str| kinds.is_empty() || kinds.iter().any(|requested| requested == kind);
+    let form = match parameters.flag("verbose") {
+        _ if version < DOCKER_29 => Form::Lists,
+        true => Form::Verbose,
+        false => Form::ListsAndSummaries,
+    };
     let containers = daemon.engine.list();
     let mut own = Vec::new();
     for container in &containers {
@@ -153,22 +163,13 @@ pub async fn disk(State(daemon): State<Daemon>, parameters: Parameters) -> Resul
             row["UsageData"] = json!({"Size": size, "RefCount": volume_users.get(&volume.name).map_or(0, Vec::len)});
             volume_rows.push(row);
         }
-        let steps = daemon.builder.cached()?;
-        let mut document = json!({ "BuilderSize": steps.iter().map(|step| step.bytes).sum::<u64>() });
-        if wants("image") {
-            document["LayersSize"] = layers.values().sum::<u64>().into();
-            document["Images"] = image_rows.into();
-        }
-        if wants("container") {
-            document["Containers"] = container_rows.into();
-        }
-        if wants("volume") {
-            document["Volumes"] = volume_rows.into();
-        }
-        if wants("build-cache") {
-            document["BuildCache"] = steps.iter().map(crate::encode::build::cached).collect();
-        }
-        Ok(Json(document))
+        let all = [
+            Usage::of_images(image_rows, layers.values().sum()),
+            Usage::of_containers(container_rows),
+            Usage::of_volumes(volume_rows),
+            Usage::of_build_cache(daemon.builder.cached()?.iter().map(crate::encode::build::cached).collect()),
+        ];
+        Ok(Json(disk_usage::document(all, &kinds, form).into()))
     })
     .await
 }

@@ -141,7 +141,7 @@ impl Launcher {
     /// Applies new limits to a running container.
     pub fn limit(&self, record: &Record, resources: &Resources) -> Result<(), ChangeError> {
         let id = &record.id;
-        let resources = with_device_numbers(id, resources)
+        let resources = with_device_numbers(id, &devices::with_resets(&record.config.resources, resources))
             .map_err(|source| ChangeError::Device { id: id.clone(), source: Box::new(source) })?;
         let groups = cgroup::place(&self.hierarchies, record.config.cgroup_parent.as_deref());
         let plan = cgroup::plan_change(&groups, id.as_str(), &resources);

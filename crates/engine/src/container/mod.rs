@@ -163,6 +163,9 @@ pub struct EventSubject {
     pub image: String,
     /// The image's labels merged with the container's.
     pub labels: std::collections::BTreeMap<String, String>,
+    /// Only for an exit: its restart policy or a restart in progress will start it again.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub restarting: bool,
 }
 
 /// The type of a container event.

@@ -179,7 +179,7 @@ fn process_document(process: &Process, size: Option<TerminalSize>, users: Users)
         "terminal": process.terminal,
         "consoleSize": size.filter(|_| process.terminal)
             .map(|size| json!({ "height": size.rows, "width": size.columns })),
-        "user": { "uid": or_root(user)?, "gid": or_root(group)?, "additionalGids": groups },
+        "user": { "uid": or_root(user)?, "gid": or_root(group)?, "additionalGids": groups, "umask": process.umask.unwrap_or(0o022) },
         "args": process.arguments,
         "env": process.environment,
         "cwd": process.working_dir,

@@ -451,6 +451,7 @@ pub fn process(
         seccomp,
         confinement,
         label: None,
+        umask: config.umask,
     })
 }
 

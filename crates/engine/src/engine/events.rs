@@ -11,7 +11,7 @@ pub(super) fn subject_of(record: &Record) -> EventSubject {
     let mut labels = record.image.labels.clone();
     labels.extend(record.config.labels.clone());
     let name = record.config.name.clone().unwrap_or_else(|| record.id.to_string());
-    EventSubject { name, image: record.config.image.clone(), labels }
+    EventSubject { name, image: record.config.image.clone(), labels, restarting: false }
 }
 
 impl Emitter<'_> {

@@ -140,7 +140,8 @@ impl Supervisor<'_> {
         }
         // Its removal follows. Should the engine die first, the next one reads the shim's exit record.
         let is_passing = record.config.auto_remove && status.started_at.is_some();
-        let subject = subject_of(&record);
+        let restarting = slot.data.lock().pending.is_some() || slot.restarts.try_write().is_err();
+        let subject = crate::container::EventSubject { restarting, ..subject_of(&record) };
         slot.set_and_emit(ContainerState::Exited(status.clone()), || {
             self.engine.emitter().emit_for(&id, EventKind::Exited(status), subject);
         });

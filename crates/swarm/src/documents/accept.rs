@@ -564,7 +564,6 @@ fn resources(spec: &mut ServiceSpec, resources: &docker::Resources) -> Outcome<(
         (resources.limits.clone().unwrap_or_default(), resources.reservations.clone().unwrap_or_default());
     unsupported(!limits.generic_resources.is_empty(), "a limit of a generic resource")?;
     spec.container.generic_resources = super::generic_resources::accept(&kept.generic_resources)?;
-    unsupported(resources.swap_bytes.is_some() || resources.memory_swappiness.is_some(), "a swap limit")?;
     let millis =
         |field: &str, billionths: i64| -> Outcome<u64> { Ok(number::<u64>(field, billionths)?.div_ceil(1_000_000)) };
     let some = |value: u64| Some(value).filter(|value| *value > 0);
@@ -573,6 +572,14 @@ fn resources(spec: &mut ServiceSpec, resources: &docker::Resources) -> Outcome<(
     spec.resources.pids_limit = some(number("Limits.Pids", if limits.pids == -1 { 0 } else { limits.pids })?);
     spec.resources.cpu_reservation_millis = millis("Reservations.NanoCPUs", kept.nano_cpus)?;
     spec.resources.memory_reservation_bytes = number("Reservations.MemoryBytes", kept.memory_bytes)?;
+    spec.container.limits.memory_and_swap_bytes = match (resources.swap_bytes, spec.resources.memory_limit_bytes) {
+        (None, _) => None,
+        (Some(-1), _) => Some(u64::MAX),
+        (Some(swap), Some(memory)) => Some(memory.saturating_add(number("SwapBytes", swap)?)),
+        (Some(_), None) => return Err(SwarmError::of("SwapBytes", "it needs `Limits.MemoryBytes`")),
+    };
+    let swappiness = resources.memory_swappiness.filter(|value| *value != -1);
+    spec.container.limits.swappiness = swappiness.map(|value| number("MemorySwappiness", value)).transpose()?;
     Ok(())
 }
 
@@ -656,4 +663,15 @@ fn hosts(line: &str) -> Outcome<Vec<(String, String)>> {
     let (names, address) =
         found.ok_or_else(|| SwarmError::of("Hosts", format_args!("expected `ADDRESS NAME`, not `{line}`")))?;
     Ok(names.split_whitespace().map(|name| (name.to_owned(), address.to_owned())).collect())
+}
+
+/// A client before API 1.52 drops the swap settings from the document that it sends back.
+pub fn keep_swap(key: &ServiceKey, service: &stack_planner::Service, new: &mut docker::ServiceSpec) {
+    let old = describe::service(key, &service.spec, &service.task_spec).task_template.resources.unwrap_or_default();
+    if old.swap_bytes.or(old.memory_swappiness).is_some() {
+        let resources = new.task_template.resources.get_or_insert_default();
+        let has_limit = resources.limits.as_ref().is_some_and(|limits| limits.memory_bytes > 0);
+        resources.swap_bytes = resources.swap_bytes.or(old.swap_bytes.filter(|swap| has_limit || *swap == -1));
+        resources.memory_swappiness = resources.memory_swappiness.or(old.memory_swappiness);
+    }
 }

@@ -218,7 +218,16 @@ fn resources(spec: &TaskSpec) -> docker::Resources {
         ..docker::Amounts::default()
     };
     let some = |amounts: docker::Amounts| Some(amounts).filter(|amounts| *amounts != docker::Amounts::default());
-    docker::Resources { limits: some(limits), reservations: some(reservations), ..docker::Resources::default() }
+    let swap = |total: u64| match total {
+        u64::MAX => Some(-1),
+        _ => total.checked_sub(resources.memory_limit_bytes?).map(signed),
+    };
+    docker::Resources {
+        limits: some(limits),
+        reservations: some(reservations),
+        swap_bytes: spec.container.limits.memory_and_swap_bytes.and_then(swap),
+        memory_swappiness: spec.container.limits.swappiness.map(signed),
+    }
 }
 
 fn container(spec: &TaskSpec, stack: Option<&ServiceKey>) -> docker::ContainerSpec {

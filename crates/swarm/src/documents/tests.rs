@@ -241,3 +241,18 @@ fn follow(steps: &[(u8, u32)]) {
         of_tasks = Some(listing);
     }
 }
+
+#[test]
+fn swap_is_counted_beside_the_memory_limit() {
+    let state = state();
+    let send = |memory: u64, swap: i64| {
+        let resources = json!({"Limits": {"MemoryBytes": memory}, "SwapBytes": swap, "MemorySwappiness": 10});
+        let stack = changed(&state, |spec| spec["TaskTemplate"]["Resources"] = resources)?;
+        let limits = &stack.services[&web().service].container.limits;
+        Ok::<_, String>((limits.memory_and_swap_bytes, limits.swappiness))
+    };
+    assert_eq!(send(1 << 30, 1 << 30), Ok((Some(2 << 30), Some(10))));
+    assert_eq!(send(1 << 30, -1), Ok((Some(u64::MAX), Some(10))));
+    assert!(send(0, 1).unwrap_err().contains("Limits.MemoryBytes"));
+    assert!(send(1 << 30, -2).unwrap_err().contains("SwapBytes"));
+}

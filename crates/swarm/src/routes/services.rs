@@ -1,9 +1,9 @@
 //! `/services`.
 
-use axum::Json;
 use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode, Uri};
 use axum::response::Response;
+use axum::{Extension, Json};
 use base64::Engine as _;
 use bytes::Bytes;
 use serde::Deserialize;
@@ -22,9 +22,9 @@ use crate::documents::previous::{inherit_networks, inherit_volumes};
 use crate::documents::services::{Document, document, find, lister, named, version};
 use crate::documents::types::ServiceSpec;
 use crate::documents::{accept, previous};
-use stack_docker_api::ApiError;
 use stack_docker_api::Name;
 use stack_docker_api::decode::{Parameters, json};
+use stack_docker_api::{ApiError, ApiVersion, DOCKER_29};
 
 /// `GET /services`.
 pub async fn list(
@@ -141,8 +141,10 @@ fn move_networks(spec: &mut ServiceSpec) {
 }
 
 /// `POST /services/{id}/update`.
+#[expect(clippy::too_many_arguments, reason = "each is an extractor")]
 pub async fn update(
     State(swarm): State<Swarm>,
+    Extension(api_version): Extension<ApiVersion>,
     editor: Editor,
     Manager(snapshot): Manager,
     Name(name): Name,
@@ -154,6 +156,9 @@ pub async fn update(
     in_sequence(&parameters, version(service))?;
     let mut requested: ServiceSpec = json::read(&body)?;
     move_networks(&mut requested);
+    if api_version < DOCKER_29 {
+        accept::keep_swap(key, service, &mut requested);
+    }
     let warnings = drop_unknown_platforms(&snapshot.state, &mut requested);
     let rolls_back = match parameters.text("rollback").unwrap_or_default() {
         "" | "none" => false,

@@ -68,6 +68,10 @@ pub(super) fn apply(config: &mut ContainerConfig, host: &HostConfig, world: &Hos
         0 => None,
         size => Some(u64::try_from(size).map_err(|_| CreationError::Rule("SHM size can not be less than 0"))?),
     };
+    if let Some(mask) = host.umask.filter(|mask| *mask > 0o777) {
+        return Err(invalid("HostConfig.Umask", format!("{mask:#o}"), "expected at most 0o777, which is 511 in JSON"));
+    }
+    config.umask = host.umask;
     let score = host.oom_score_adj.unwrap_or(0);
     config.oom_score_adj = Some(
         i32::try_from(score)
@@ -149,6 +153,12 @@ pub(super) fn changed(host: &HostConfig, now: &Resources, world: &HostContext) -
     made.memory_reservation_bytes = asked.memory_reservation_bytes.or(made.memory_reservation_bytes);
     made.memory_and_swap_bytes = asked.memory_and_swap_bytes.or(made.memory_and_swap_bytes);
     made.blkio_weight = asked.blkio_weight.or(made.blkio_weight);
+    if host.blkio_weight_device.is_some() {
+        made.blkio_device_weights = asked.blkio_device_weights;
+    }
+    let is_replaced = |what| throttle_lists(&host).iter().any(|(list, kind)| *kind == what && list.is_some());
+    made.blkio_throttles.retain(|throttle| !is_replaced(throttle.what));
+    made.blkio_throttles.extend(asked.blkio_throttles);
     match host.pids_limit {
         Some(limit) if limit <= 0 => made.pids = None,
         _ => made.pids = asked.pids.or(made.pids),
@@ -367,15 +377,18 @@ fn device_weights(host: &HostConfig) -> Result<Vec<BlkioWeight>, CreationError> 
     host.blkio_weight_device.iter().flatten().map(one).collect()
 }
 
-fn throttles(host: &HostConfig) -> Result<Vec<BlkioThrottle>, CreationError> {
-    let kinds: [(&Option<Vec<ThrottleDevice>>, BlkioLimit); 4] = [
+const fn throttle_lists(host: &HostConfig) -> [(&Option<Vec<ThrottleDevice>>, BlkioLimit); 4] {
+    [
         (&host.blkio_device_read_bps, BlkioLimit::ReadBytes),
         (&host.blkio_device_write_bps, BlkioLimit::WriteBytes),
         (&host.blkio_device_read_iops, BlkioLimit::ReadOperations),
         (&host.blkio_device_write_iops, BlkioLimit::WriteOperations),
-    ];
+    ]
+}
+
+fn throttles(host: &HostConfig) -> Result<Vec<BlkioThrottle>, CreationError> {
     let mut all = Vec::new();
-    for (devices, what) in kinds {
+    for (devices, what) in throttle_lists(host) {
         for device in devices.iter().flatten() {
             let path = device.path.clone().unwrap_or_default();
             let rate = device.rate.and_then(|rate| u64::try_from(rate).ok()).filter(|&rate| rate > 0);

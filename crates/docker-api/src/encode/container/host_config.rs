@@ -143,6 +143,7 @@ fn found_host_config(subject: &Subject) -> HostConfig {
         ipc_mode: Some(if config.without_shm { "none".to_owned() } else { mode(&config.ipc_mode, "private") }),
         pid_mode: Some(mode(&config.pid_mode, "")),
         oom_score_adj: Some(i64::from(config.oom_score_adj.unwrap_or(0))),
+        umask: config.umask,
         privileged: Some(config.privileged),
         publish_all_ports: Some(false),
         readonly_rootfs: Some(config.read_only),

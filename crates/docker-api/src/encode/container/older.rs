@@ -1,4 +1,4 @@
-//! Pure. The inspect response for API versions before 1.52.
+//! Pure. The inspect response with the fields that Docker has dropped in API 1.52.
 
 use super::Subject;
 use crate::encode::text::identifier;
@@ -38,7 +38,7 @@ struct OlderNetworkSettings {
     mac_address: String,
 }
 
-/// The response for `/containers/{id}/json` in API versions before 1.52.
+/// The response for `/containers/{id}/json`.
 pub fn older_inspect(subject: &Subject, document: &ContainerInspectResponse) -> serde_json::Result<serde_json::Value> {
     let networks = document.network_settings.as_ref().and_then(|settings| settings.networks.as_ref());
     let usual = networks.and_then(|networks| networks.get("bridge")).cloned().unwrap_or_default();

@@ -10,7 +10,7 @@ mod language;
 mod limits;
 mod outputs;
 mod platforms;
-mod project;
+pub mod project;
 mod repeated_layers;
 mod repositories;
 mod reproduced;

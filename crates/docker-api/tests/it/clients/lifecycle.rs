@@ -20,14 +20,14 @@ const WORK: &str = "aaaa0000000000000000000000000002";
 fn versions_and_missing_objects() {
     served("docker-api-surface", async |served| {
         let ping = served.send(Method::HEAD, "/_ping").await;
-        assert_eq!((ping.status().as_u16(), ping.headers()["api-version"].to_str().unwrap()), (200, "1.51"));
+        assert_eq!((ping.status().as_u16(), ping.headers()["api-version"].to_str().unwrap()), (200, "1.57"));
         assert_eq!(ping.headers()["ostype"], "linux");
         assert_eq!(ping.headers()["docker-experimental"], "false");
         assert_eq!(ping.headers()["server"], "stack/0.1.0 (linux)");
         assert_eq!(served.bytes(Method::GET, "/v1.24/_ping").await, (200, Bytes::from("OK")));
         let (status, text) = served.refused(Method::GET, "/v1.99/containers/json").await;
         assert_eq!(status, 400);
-        assert!(text.contains("client version 1.99 is too new. Maximum supported API version is 1.51"), "{text}");
+        assert!(text.contains("client version 1.99 is too new. Maximum supported API version is 1.57"), "{text}");
         let (status, text) = served.refused(Method::GET, "/v1.10/_ping").await;
         assert!(status == 400 && text.contains("too old"), "{text}");
         assert_eq!(served.refused(Method::GET, "/nothing").await, (404, "page not found".to_owned()));
@@ -139,7 +139,7 @@ fn host_objects_are_listed() {
     served("docker-api-host", async |served| {
         let info = served.get("/info").await;
         assert_eq!((&info["ID"], &info["Images"], &info["Containers"]), (&json!("test-host"), &json!(1), &json!(0)));
-        assert_eq!(served.get("/version").await["Version"], "28.5.2");
+        assert_eq!(served.get("/version").await["Version"], "29.9.3");
         let images = served.get("/images/json").await;
         assert_eq!(images[0]["RepoTags"], json!(["made:1"]));
         assert_eq!(images[0]["Created"], 1_714_979_289);
@@ -201,9 +201,9 @@ fn the_docker_cli_can_drive_it() {
         let web = served.start(WEB, "web", "trap 'exit 0' TERM; echo ready; while :; do sleep 0.05; done").await;
         served.start(WORK, "work", "seq 1 5; exit 7").await;
         let version = run(&["version", "--format", "{{.Server.Version}} {{.Server.APIVersion}}"]).await;
-        assert_eq!(version.trim(), "28.5.2 1.51");
+        assert_eq!(version.trim(), "29.9.3 1.51");
         run(&["version"]).await;
-        assert!(run(&["info"]).await.contains("Server Version: 28.5.2"));
+        assert!(run(&["info"]).await.contains("Server Version: 29.9.3"));
         assert_eq!(run(&["wait", "work"]).await.trim(), "7");
         assert_eq!(run(&["ps", "--format", "{{.Names}} {{.State}} {{.Image}}"]).await.trim(), "web running made:1");
         assert!(run(&["ps", "-a"]).await.contains("Exited (7)"));

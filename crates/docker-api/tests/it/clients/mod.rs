@@ -1,10 +1,12 @@
 //! Tests the API over a real engine and a Unix socket, with raw requests and the real Docker CLI.
 
+mod bollard_library;
 mod changes;
 mod cluster_registry;
 mod commit;
 mod compose;
 mod copying;
+mod docker_29;
 mod docker_py;
 mod events;
 mod generated;
@@ -19,7 +21,9 @@ mod logging;
 mod lookups;
 mod macvlan;
 mod networks;
+mod node;
 pub mod served;
+mod testcontainers;
 mod usage;
 mod users;
 mod volumes;

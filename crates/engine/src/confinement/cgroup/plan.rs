@@ -220,7 +220,8 @@ fn unified_writes(directory: &Path, resources: &Resources, writes: &mut Vec<Writ
         write("io.weight", format!("default {}", io_weight(weight)), true);
     }
     for own in &resources.blkio_device_weights {
-        write("io.weight", format!("{} {}", own.device, io_weight(own.weight)), true);
+        let weight = if own.weight == 0 { "default".to_owned() } else { io_weight(own.weight).to_string() };
+        write("io.weight", format!("{} {weight}", own.device), true);
     }
     for throttle in &resources.blkio_throttles {
         let what = match throttle.what {
@@ -229,7 +230,8 @@ fn unified_writes(directory: &Path, resources: &Resources, writes: &mut Vec<Writ
             BlkioLimit::ReadOperations => "riops",
             BlkioLimit::WriteOperations => "wiops",
         };
-        write("io.max", format!("{} {what}={}", throttle.device, throttle.rate), false);
+        let rate = if throttle.rate == 0 { "max".to_owned() } else { throttle.rate.to_string() };
+        write("io.max", format!("{} {what}={rate}", throttle.device), false);
     }
     // Cgroup v2 supports neither swappiness nor disabling the OOM killer.
     if resources.swappiness.is_some() {
@@ -300,7 +302,8 @@ fn legacy_writes(
             write("blkio.bfq.weight", weight.to_string(), true);
         }
         for own in &resources.blkio_device_weights {
-            write("blkio.bfq.weight_device", format!("{} {}", own.device, own.weight), true);
+            let weight = if own.weight == 0 { "default".to_owned() } else { own.weight.to_string() };
+            write("blkio.bfq.weight_device", format!("{} {weight}", own.device), true);
         }
         for throttle in &resources.blkio_throttles {
             let name = match throttle.what {

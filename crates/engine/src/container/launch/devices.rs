@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use stack_shim::launch::{DeviceKind, DeviceNode};
 
 use crate::cdi::{self, HostNode, Injection};
-use crate::config::{ContainerConfig, ContainerId, Resources};
+use crate::config::{BlkioThrottle, BlkioWeight, ContainerConfig, ContainerId, Resources};
 use crate::confinement::ResolvedDevice;
 use crate::container::errors::StartError;
 use crate::container::record::Record;
@@ -67,6 +67,18 @@ pub(super) fn injection(directories: &[PathBuf], record: &Record) -> Result<Inje
     cdi::read(directories)
         .inject(&config.cdi_devices, (number(user), number(group)), &look)
         .map_err(|source| StartError::Cdi { id: record.id.clone(), source })
+}
+
+/// Puts a zero for each earlier limit of a device before the new ones, because a cgroup keeps a rule until it is reset.
+pub(super) fn with_resets(before: &Resources, resources: &Resources) -> Resources {
+    let mut all = resources.clone();
+    let throttles = before.blkio_throttles.iter().filter(|old| !resources.blkio_throttles.contains(old));
+    let throttles = throttles.filter(|old| Path::new(&old.device).exists());
+    all.blkio_throttles.splice(0..0, throttles.map(|old| BlkioThrottle { rate: 0, ..old.clone() }));
+    let weights = before.blkio_device_weights.iter().filter(|old| !resources.blkio_device_weights.contains(old));
+    let weights = weights.filter(|old| Path::new(&old.device).exists());
+    all.blkio_device_weights.splice(0..0, weights.map(|old| BlkioWeight { weight: 0, ..old.clone() }));
+    all
 }
 
 /// Converts the block device paths in limits to the device numbers that the kernel needs.
