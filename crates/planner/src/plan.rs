@@ -8,7 +8,7 @@ pub mod volume_steps;
 
 use std::collections::BTreeSet;
 
-use stack_model::{Draining, StackName, TaskId, Timestamp};
+use stack_model::{Draining, Readiness, StackName, TaskId, Timestamp};
 
 use crate::command::{Change, Plan};
 use crate::networks;
@@ -56,7 +56,7 @@ pub(crate) fn plan_stacks(
 ) -> (Plan, Vec<(StackName, StackOutcome)>) {
     let (mut plan, mut outcomes) = (Plan::default(), Vec::new());
     let (mut verdicts, mut removals) = (Vec::new(), Vec::new());
-    for name in stacks {
+    for name in healing_first(state, stacks) {
         let mut own = Plan::default();
         let mut is_settled = plan_services(state, name, now, ids, scheduler, &mut own);
         let later = verdicts.len() + removals.len();
@@ -100,6 +100,18 @@ pub(crate) fn plan_stacks(
     plan.changes.append(&mut removals);
     plan.changes.truncate(max_changes);
     (plan, outcomes)
+}
+
+/// Stacks that have lost tasks get the changes of a plan, and free room, before another stack grows.
+fn healing_first<'a>(state: &State, stacks: &'a BTreeSet<StackName>) -> Vec<&'a StackName> {
+    let mut ordered = Vec::from_iter(stacks);
+    if ordered.len() > 1 {
+        let down = state.nodes.values().filter(|node| node.readiness == Readiness::Down);
+        let lost = down.flat_map(|node| state.tasks_on(node.id)).filter(|task| task.is_active());
+        let healing: BTreeSet<&StackName> = lost.map(|task| &task.service.stack).collect();
+        ordered.sort_by_key(|name| !healing.contains(name));
+    }
+    ordered
 }
 
 /// Returns whether all services of the stack are settled.

@@ -2,7 +2,7 @@
 
 use proptest::prelude::*;
 use stack_model::{Availability, Readiness};
-use stack_planner::{Ids, Planner};
+use stack_planner::{Change, Ids, Planner};
 use stack_testkit::cluster::{Cluster, GIB};
 use stack_testkit::specs::{service, stack};
 
@@ -68,4 +68,21 @@ proptest! {
             prop_assert_eq!(limited.plan(&cluster.state, cluster.now, &mut Ids(&mut || 0), limit).changes, whole);
         }
     }
+}
+
+#[test]
+fn lost_tasks_are_replaced_before_another_stack_grows() {
+    let mut cluster = Cluster::of_nodes(3);
+    cluster.deploy(stack("a", [("web", service("web").replicas(0))]));
+    cluster.deploy(stack("z", [("web", service("web").replicas(3))]));
+    cluster.settle_over_time();
+    cluster.scale("a/web", 50);
+    cluster.set_readiness(2, Readiness::Down);
+    let mut last = 1 << 64;
+    let mut next = || {
+        last += 1;
+        last
+    };
+    let plan = Planner::default().plan(&cluster.state, cluster.now, &mut Ids(&mut next), 10);
+    assert!(plan.changes.iter().any(|change| matches!(change, Change::ReplaceLostTask { .. })));
 }
