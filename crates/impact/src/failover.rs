@@ -1,5 +1,6 @@
 //! Pure. Whether the leader may promote a standby copy by itself.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use stack_model::failover::{MIN_CONTROLLERS, Pairing, PairingStage};
@@ -12,7 +13,7 @@ use stack_planner::state::{Stack, State};
 use stack_planner::volumes::protection::declared;
 use stack_planner::volumes::{self, copies, inventory, pairing, reconciliation, standby};
 
-use crate::standby::{Group, groups, is_copied, sync_size};
+use crate::standby::{Group, copied, groups, is_copied, sync_size};
 
 const TOO_FEW_CONTROLLERS: &str = "it needs three controllers";
 
@@ -218,7 +219,22 @@ pub fn warnings(state: &State, deployed: Option<&StackSpec>, spec: &StackSpec) -
             let mut sources = service.container.mounts.iter().map(|mount| &mount.source);
             sources.any(|source| matches!(source, MountSource::Volume { name: Some(name), .. } if name == key))
         };
-        let admits = |node: &&Node| spec.services.values().filter(mounts_it).all(|one| matches_constraints(node, one));
+        let name = spec.name.full_name(volume.name.as_ref(), key);
+        let foreign =
+            volumes::services(state, &name).filter(|(other, one, _)| other.stack != spec.name && !one.removing);
+        let foreign: Vec<_> = foreign.collect();
+        let admits = |node: &&Node| {
+            let mut users =
+                spec.services.values().filter(mounts_it).chain(foreign.iter().map(|(_, one, _)| &*one.spec));
+            users.all(|one| matches_constraints(node, one))
+        };
+        let is_lossy = |other: &Cow<'_, str>| *other != name && sync_size(state, other).is_none();
+        let has_lossy = foreign.iter().any(|(_, one, slot)| copied(state, one, *slot).any(|other| is_lossy(&other)));
+        if standby.auto_failover && standby.max_loss.is_none() && has_lossy {
+            warnings.push(format!(
+                "volume `{key}` will not fail over: a service of another stack mounts it beside a volume that is not synchronous"
+            ));
+        }
         if needs_single_copy(volume) && state.nodes.len() > 1 && state.nodes.values().filter(admits).count() == 1 {
             warnings
                 .push(format!("volume `{key}` gets no standby copy: its services' constraints admit only one host"));

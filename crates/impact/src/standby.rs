@@ -79,7 +79,11 @@ pub fn sync_size(state: &State, name: &str) -> Option<u64> {
 }
 
 /// The volumes of a slot that belong into its standby copy.
-fn copied<'a>(state: &State, service: &'a Service, slot: Slot) -> impl Iterator<Item = Cow<'a, str>> + use<'a> {
+pub(crate) fn copied<'a>(
+    state: &State,
+    service: &'a Service,
+    slot: Slot,
+) -> impl Iterator<Item = Cow<'a, str>> + use<'a> {
     let all = volumes::versions(state, service).flat_map(|spec| spec.volumes.values());
     all.filter(|volume| is_copied(volume)).filter_map(move |volume| volume.name_for(slot))
 }

@@ -445,6 +445,9 @@ fn another_stack_cannot_end_the_failover_of_a_volume() {
         let found = disarmed_by(&before, &cluster.state, &cluster.state.stacks[&stack_name("tool")], cluster.now);
         assert_eq!(found.is_some(), expected.is_some(), "{found:?}");
         assert!(found.unwrap_or_default().ends_with(expected.unwrap_or_default()));
+        // In the other order, the stack of the volume is warned.
+        let found = warnings(&cluster.state, None, &cluster.state.stacks[&stack_name("shop")].spec);
+        assert_eq!(found.len(), usize::from(expected.is_some()), "{found:?}");
     }
 }
 
