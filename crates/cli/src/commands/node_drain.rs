@@ -196,10 +196,15 @@ fn warn_of_copy(node: &str, name: &str) {
 
 /// Names the volumes for which [`check_late_writes`] comes too early, because their tasks have not stopped.
 async fn report_possible_writes(client: &Client, node: &str) -> Result<(), Failure> {
-    let services: BTreeSet<ServiceKey> = tasks_on(client, node).await?.into_iter().map(|task| task.service).collect();
+    let tasks = tasks_on(client, node).await?;
     let volumes: Vec<VolumeView> = lookup::list(client, routes::VOLUMES).await?;
     for volume in volumes.iter().filter(|volume| volume.anonymous.is_none() && !is_binding(volume, node)) {
-        if let Some(service) = volume.services.iter().find(|service| services.contains(service)) {
+        // The volume of a single replica ends with its number.
+        let slot = volume.name.rsplit_once('.').and_then(|(_, number)| number.parse().ok()).map(Slot::Replica);
+        let runs_here = |service: &&ServiceKey| {
+            tasks.iter().any(|task| task.service == **service && slot.is_none_or(|slot| slot == task.slot))
+        };
+        if let Some(service) = volume.services.iter().find(runs_here) {
             output::progress(&format!(
                 "{service} may still write to volume {} on {node}; `--wait` checks whether data stays there",
                 volume.name
