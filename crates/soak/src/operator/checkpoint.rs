@@ -92,7 +92,8 @@ impl Operator<'_> {
         match &mut first {
             Some(seen) => {
                 if self.was_calm {
-                    self.ledger.record_logged(seen, self.read_logs(seen)?);
+                    let history = self.list("ps --all")?.unwrap_or_default();
+                    self.ledger.record_logged(seen, &history, self.read_logs(seen)?);
                 }
                 self.read_rows(seen, scope)?;
             }

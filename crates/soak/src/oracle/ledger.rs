@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Scope, Violation};
 use crate::case::Project;
-use crate::listing::{Observation, mentions};
+use crate::listing::{Observation, Task, mentions};
 use crate::rows::{Content, Probe, Row, Store};
 
 #[derive(Default)]
@@ -136,15 +136,15 @@ impl Ledger {
     }
 
     /// Acknowledges rows that tasks have logged since the last observation, which must have been calm. They show the
-    /// loss of a task's last writes, which no client had the time to read.
-    pub fn record_logged(&mut self, seen: &Observation, rows: Vec<Row>) {
+    /// loss of a task's last writes, which no client had the time to read. `history` also has the tasks that were replaced.
+    pub fn record_logged(&mut self, seen: &Observation, history: &[Task], rows: Vec<Row>) {
         if self.last_fault.max(seen.last_outage()) >= self.last_look {
             return;
         }
         // Not the task that a host which has just returned is about to stop.
         // Its first row may be the one at shutdown.
         let is_lost = |row: &Row| {
-            let lost = seen.tasks.iter().filter(|task| task.state == "lost");
+            let lost = history.iter().filter(|task| task.state == "lost");
             let mut hosts = lost.filter_map(|task| Some((task.service.rsplit('/').next()?, task.node.as_ref()?)));
             hosts.any(|(service, host)| row.writer.starts_with(&format!("{service}@{host}#")))
         };

@@ -191,7 +191,7 @@ fn logged_rows_need_a_listed_copy_unless_they_are_in_a_host_path() {
     for (store, expected) in [(Store::volume("shop_files"), &[Breach::Lost][..]), (Store::host_path("/srv"), &[])] {
         let (mut ledger, seen) = (ledger(), db(30, "node1", rows("a", 0..10)));
         ledger.accounts.entry(store.clone()).or_default().per_host = true;
-        ledger.record_logged(&seen, vec![Row { store, ..rows("b", 1..2).remove(0) }]);
+        ledger.record_logged(&seen, &[], vec![Row { store, ..rows("b", 1..2).remove(0) }]);
         assert_eq!(breaches(&ledger, &seen), expected);
     }
 }
@@ -199,17 +199,12 @@ fn logged_rows_need_a_listed_copy_unless_they_are_in_a_host_path() {
 #[test]
 fn the_row_that_a_replaced_task_logs_after_its_host_has_returned_is_not_acknowledged() {
     for (host, expected) in [("node2", &[][..]), ("node3", &[Breach::Lost])] {
-        let (mut ledger, mut seen) = (ledger(), db(30, "node1", rows("a", 0..10)));
+        let (mut ledger, seen) = (ledger(), db(30, "node1", rows("a", 0..10)));
         ledger.accounts.entry(store()).or_default().per_host = true;
         let (service, node) = ("shop/db".to_owned(), Some(host.to_owned()));
-        seen.tasks.push(listing::Task {
-            id: None,
-            service,
-            node,
-            desired: "stopped".to_owned(),
-            state: "lost".to_owned(),
-        });
-        ledger.record_logged(&seen, rows("db@node2#7", 1..2));
+        let history =
+            [listing::Task { id: None, service, node, desired: "stopped".to_owned(), state: "lost".to_owned() }];
+        ledger.record_logged(&seen, &history, rows("db@node2#7", 1..2));
         assert_eq!(breaches(&ledger, &seen), expected);
     }
 }
