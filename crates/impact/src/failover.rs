@@ -7,11 +7,11 @@ use stack_model::failover::{MIN_CONTROLLERS, Pairing, PairingStage};
 use stack_model::node::PROTOCOL_0_4;
 use stack_model::spec::{MountSource, ServiceSpec, VolumeSpec};
 use stack_model::{Availability, Node, NodeId, ServiceKey, Slot, StackSpec, Timestamp};
-use stack_planner::matches_constraints;
 use stack_planner::names::node_name;
-use stack_planner::state::{Stack, State};
+use stack_planner::state::{Service, Stack, State};
 use stack_planner::volumes::protection::declared;
 use stack_planner::volumes::{self, copies, inventory, pairing, reconciliation, standby};
+use stack_planner::{desired_slots, matches_constraints};
 
 use crate::standby::{Group, copied, groups, is_copied, sync_size};
 
@@ -98,12 +98,19 @@ pub fn successor(state: &State, group: &Group, time: Timestamp) -> Result<NodeId
 /// # Errors
 /// Says why the leader waits.
 pub fn promotable(state: &State, group: &Group, time: Timestamp) -> Result<NodeId, String> {
+    // A move or `stack stop` may have ended the last task, and none is placed on a host that is down.
+    let wants_task = |(key, service, slot): (&ServiceKey, &Service, Slot)| {
+        desired_slots(state, key, service).contains(&slot)
+            && (!service.spec.mode.is_job() || service.unplaced.is_some())
+    };
+    let mut tasks = group.volumes.iter().flat_map(|name| volumes::tasks(state, name)).peekable();
+    let is_needed =
+        tasks.peek().is_some() || group.volumes.iter().flat_map(|name| volumes::services(state, name)).any(wants_task);
+    if !is_needed && group.mirrored != group.volumes {
+        return Err("no service needs it now, so a promotion would only lose writes".to_owned());
+    }
     let node = successor(state, group, time)?;
     standby::promotable(state, &group.name, Some(node)).map_err(|rejected| rejected.to_string())?;
-    let mut tasks = group.volumes.iter().flat_map(|name| volumes::tasks(state, name)).peekable();
-    if tasks.peek().is_none() && group.mirrored != group.volumes {
-        return Err("no task waits for it, so a promotion would only lose writes".to_owned());
-    }
     tasks
         .try_for_each(|task| reconciliation::check_replaceable(state, &task.service))
         .map_err(|rejected| rejected.to_string())?;

@@ -37,6 +37,18 @@ pub struct Arbiter {
     outdated: BTreeMap<String, (u64, Timestamp)>,
 }
 
+/// The group of each volume, and the host that should have its copy.
+type Targets<'a> = BTreeMap<&'a String, (&'a Group, Option<NodeId>)>;
+
+/// Whether a pairing would allow a failover of the volume's present copy.
+fn protects(state: &State, name: &str, pairing: &Pairing) -> bool {
+    let holder = pairing.terms.holder;
+    pairing.stage != PairingStage::Offered
+        && pairing.terms.leased
+        && state.nodes.contains_key(&holder)
+        && standby::source(state, name) == Some(holder)
+}
+
 fn pair(name: &str, present: Option<&Pairing>, change: PairingChange) -> Command {
     let change = VolumeChange::Pair { epoch: present.map(|pairing| pairing.epoch), change };
     Command::ChangeVolume { name: name.to_owned(), change }
@@ -125,7 +137,11 @@ impl Arbiter {
         let paired: BTreeMap<&String, &Pairing> = paired.collect();
         self.extensions.retain(|revision, _| paired.values().any(|pairing| pairing.extension == Some(*revision)));
         self.statuses.retain(|node, _| state.nodes.contains_key(node));
-        self.note_outdated(state, &groups, now.monotonic);
+        let grouped: Targets<'_> = groups
+            .iter()
+            .flat_map(|(group, target)| group.volumes.iter().map(move |name| (name, (group, *target))))
+            .collect();
+        self.note_outdated(state, &paired, &grouped, now.monotonic);
         for (name, pairing) in &paired {
             self.expiry(pairing, now.monotonic);
             if state.is_up(pairing.terms.holder) && self.awaits_holder(state, name, pairing, now) {
@@ -139,8 +155,12 @@ impl Arbiter {
                 proposal @ Decision::Propose(_) => return proposal,
             }
         }
-        let grouped: BTreeSet<&String> = groups.iter().flat_map(|(group, _)| &group.volumes).collect();
-        let ended = paired.iter().find(|(name, _)| !grouped.contains(*name));
+        // Its service may come back, as in a rename by a Docker client, and needs the failover then.
+        let is_kept = |name: &str, pairing: &Pairing| {
+            protects(state, name, pairing)
+                && (!state.is_up(pairing.terms.holder) || self.awaits_holder(state, name, pairing, now))
+        };
+        let ended = paired.iter().find(|(name, pairing)| !grouped.contains_key(*name) && !is_kept(name, pairing));
         let command = ended.map(|(name, pairing)| pair(name, Some(pairing), PairingChange::End)).or_else(|| {
             groups.iter().filter(|(group, _)| state.is_up(group.source)).find_map(|(group, target)| {
                 let change =
@@ -148,7 +168,8 @@ impl Arbiter {
                 change.or_else(|| hand_over(state, group, now.cluster))
             })
         });
-        let is_idle = groups.iter().all(|(group, _)| !group.spec.auto_failover && group.mirrored.is_empty());
+        let is_idle = self.outdated.is_empty()
+            && groups.iter().all(|(group, _)| !group.spec.auto_failover && group.mirrored.is_empty());
         command.map_or(Decision::Wait((!is_idle).then_some(wait)), |command| Decision::Propose(Box::new(command)))
     }
 
@@ -186,19 +207,22 @@ impl Arbiter {
         Decision::Propose(Box::new(Command::ChangeVolume { name: group.name.clone(), change }))
     }
 
-    fn note_outdated(&mut self, state: &State, groups: &[(Group, Option<NodeId>)], now: Timestamp) {
+    fn note_outdated(
+        &mut self,
+        state: &State,
+        paired: &BTreeMap<&String, &Pairing>,
+        groups: &Targets<'_>,
+        now: Timestamp,
+    ) {
         let mut known = std::mem::take(&mut self.outdated);
-        for (group, target) in groups {
-            for (name, pairing) in group.volumes.iter().filter_map(|name| Some((name, pairing::of(state, name)?))) {
-                let terms = &pairing.terms;
-                let protects = pairing.stage == PairingStage::Confirmed && terms.leased && terms.holder == group.source;
-                if protects
-                    && state.is_up(terms.standby)
-                    && desired(state, group, *target, name).as_ref() != Some(terms)
-                {
-                    let since = known.remove(name).filter(|(epoch, _)| *epoch == pairing.epoch);
-                    self.outdated.insert(name.clone(), since.unwrap_or((pairing.epoch, now)));
-                }
+        for (name, pairing) in paired.iter().filter(|(name, pairing)| protects(state, name, pairing)) {
+            let terms = &pairing.terms;
+            let is_outdated = groups.get(name).is_none_or(|(group, target)| {
+                state.is_up(terms.standby) && desired(state, group, *target, name).as_ref() != Some(terms)
+            });
+            if is_outdated && pairing.stage == PairingStage::Confirmed {
+                let since = known.remove(*name).filter(|(epoch, _)| *epoch == pairing.epoch);
+                self.outdated.insert((*name).clone(), since.unwrap_or((pairing.epoch, now)));
             }
         }
     }

@@ -460,3 +460,43 @@ fn constraints_that_leave_no_standby_host_are_warned_of() {
     assert_eq!(found(service("db")), "");
     assert!(found(service("db").only_where("node.labels.disk", "fast")).contains("admit only one host"));
 }
+
+#[test]
+fn a_volume_whose_task_had_ended_fails_over_once_its_service_needs_one() {
+    let mut pair = Pair::new(Some(20));
+    let set_stopped = |stopped| Command::SetStopped { services: [key("shop/db")].into(), stopped, temporary: false };
+    pair.cluster.must(set_stopped(true));
+    pair.cluster.settle();
+    pair.catch_up();
+    pair.lose_holder();
+    pair.run(60_000);
+    assert!(pair.obstacle().is_some_and(|reason| reason.starts_with("no service needs it")));
+    pair.cluster.must(set_stopped(false));
+    pair.cluster.decide();
+    assert!(pair.cluster.active("shop/db").is_empty());
+    let ungranted_for = Milliseconds::from_seconds(55);
+    pair.renew(pair.standby, PairingStatus { has_expired: true, ungranted_for, ..PairingStatus::default() });
+    assert!(pair.failover().is_some(), "{:?}", pair.obstacle());
+}
+
+#[test]
+fn a_pairing_outlasts_its_service_until_the_holder_is_heard() {
+    for is_heard in [false, true] {
+        let mut pair = Pair::new(None);
+        let spec = (*pair.cluster.state.stacks[&stack_name("shop")].spec).clone();
+        pair.run(100);
+        pair.cluster.must(Command::RemoveStack { stack: stack_name("shop") });
+        pair.run(100);
+        if is_heard {
+            pair.renew(pair.holder, PairingStatus::default());
+            assert_eq!(pairing::of(&pair.cluster.state, VOLUME), None);
+        } else {
+            pair.lose_holder();
+            pair.cluster.settle();
+            pair.cluster.deploy(spec);
+            pair.run(6000);
+            pair.let_standby_expire();
+            assert_eq!(pair.failover().map(|failover| failover.lost_since), Some(None));
+        }
+    }
+}
