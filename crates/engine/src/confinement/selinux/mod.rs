@@ -167,8 +167,11 @@ impl Selinux {
             return Ok(());
         }
         let Support::Labels(policy) = &*self.support else {
-            let option = options.texts().into_iter().next().unwrap_or_default();
-            return Err(SelinuxError::Absent { option, reason: self.reason().unwrap_or_default() });
+            // These confine no more than the default, which such a host does not apply either.
+            const LAX: [&str; 3] = ["type:container_t", "type:container_runtime_t", "type:spc_t"];
+            let strict = options.texts().into_iter().find(|option| !LAX.contains(&option.as_str()));
+            let reason = self.reason().unwrap_or_default();
+            return strict.map_or(Ok(()), |option| Err(SelinuxError::Absent { option, reason }));
         };
         let level = options.level.as_deref().unwrap_or("s0:c0,c1");
         let labels = policy.labels(config, None, level)?;
@@ -274,6 +277,7 @@ mod tests {
         ] {
             let host = host(support);
             host.check(&config("disable")).unwrap();
+            host.check(&config("type:container_t")).unwrap();
             host.check(&ContainerConfig::default()).unwrap();
             let rejection = host.check(&config("type:web_t")).unwrap_err().to_string();
             let requested = format!("the security option `label=type:web_t` cannot be applied: {reason}; remove it");
