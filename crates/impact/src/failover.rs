@@ -13,7 +13,7 @@ use stack_planner::volumes::protection::declared;
 use stack_planner::volumes::{self, copies, inventory, pairing, reconciliation, standby};
 use stack_planner::{desired_slots, matches_constraints};
 
-use crate::standby::{Group, copied, groups, is_copied, sync_size};
+use crate::standby::{Group, groups, is_copied, settings, sync_size};
 
 const TOO_FEW_CONTROLLERS: &str = "it needs three controllers";
 
@@ -126,7 +126,15 @@ fn check(state: &State, group: &Group, now: Timestamp) -> Result<NodeId, String>
 pub fn status(state: &State, now: Timestamp) -> BTreeMap<String, Option<String>> {
     let mut status = BTreeMap::new();
     for group in groups(state).into_iter().filter(|group| group.spec.auto_failover) {
-        let obstacle = check(state, &group, now).err();
+        // The promotion does not wait for room, which may appear at any time.
+        let crowded = |node| {
+            Some(format!(
+                "its standby copy is on {}, which {}",
+                node_name(state, node),
+                group.lack_of_room(state, node)?
+            ))
+        };
+        let obstacle = check(state, &group, now).map_or_else(Some, crowded);
         status.extend(group.volumes.into_iter().map(|name| (name, obstacle.clone())));
     }
     status
@@ -171,44 +179,50 @@ pub fn split_by_scaling<'a>(before: &State, after: &'a State, stack: &'a Stack) 
     })
 }
 
-/// How a stack would end the protection of a volume that another stack has given `failover: auto` or `mode: sync`. `stack check` sees
-/// only one file.
+/// The named volumes of a slot that belong into a standby copy. Relative mounts are not among them: most are never written.
+fn named_volumes(service: &Service, slot: Slot) -> impl Iterator<Item = Cow<'_, str>> {
+    let spec = &service.task_spec;
+    let named = spec.volumes.iter().filter(|(key, _)| !spec.container.relative_mounts.contains_key(*key));
+    named.filter(|(_, volume)| is_copied(volume)).filter_map(move |(_, volume)| volume.name_for(slot))
+}
+
+/// A service that mounts a volume with rounds beside one that may fail over only without loss, and that other volume.
+fn lossy_sibling<'a>(state: &'a State, name: &str) -> Option<(&'a ServiceKey, Cow<'a, str>)> {
+    settings(state, name).find(|standby| standby.auto_failover && standby.sync_size.is_some())?;
+    let users = volumes::services(state, name)
+        .filter(|(_, service, slot)| !service.removing && named_volumes(service, *slot).any(|own| own == name));
+    let all: Vec<_> =
+        users.flat_map(|(key, service, slot)| named_volumes(service, slot).map(move |other| (key, other))).collect();
+    let accepts_loss = all.iter().any(|(_, other)| settings(state, other).any(|standby| standby.max_loss.is_some()));
+    all.into_iter().find(|(_, other)| !accepts_loss && sync_size(state, other).is_none())
+}
+
+/// How a change of a stack would end the protection of a volume. `stack check` sees neither other stacks nor Docker clients.
 #[must_use]
 pub fn disarmed_by(before: &State, after: &State, stack: &Stack, now: Timestamp) -> Option<String> {
+    let services = || after.services_of(&stack.spec.name).filter(|(_, service)| !service.removing);
+    for name in services().flat_map(|(_, service)| named_volumes(service, Slot::Replica(1))) {
+        if let Some((key, lossy)) = lossy_sibling(after, &name).filter(|_| lossy_sibling(before, &name).is_none()) {
+            return Some(format!(
+                "volume {name} would not fail over, because {key} also mounts {lossy}, which is not synchronous"
+            ));
+        }
+    }
+    // A stack may do that to its own volumes, with a warning.
     let mut protected =
         groups(before).into_iter().filter(|group| group.spec.auto_failover || !group.mirrored.is_empty());
     protected.find_map(|group| {
-        let users = group.volumes.iter().flat_map(|name| volumes::services(after, name).map(move |user| (name, user)));
-        let users: Vec<_> =
-            users.filter(|(_, (key, service, _))| key.stack == stack.spec.name && !service.removing).collect();
-        // The stack's volumes beside those of the group, with their settings.
-        let mut others = Vec::new();
-        for (name, (key, service, slot)) in &users {
-            for volume in declared(stack, service).filter(|volume| is_copied(volume.mounted)) {
-                let Some(other) = volume.mounted.name_for(*slot) else { continue };
-                match (group.volumes.contains(other.as_ref()), volume.settings.standby) {
-                    (true, Some(_)) => return None,
-                    (true, None) => {}
-                    (false, standby) => others.push((name, key, other, standby)),
-                }
+        let mut mounts = Vec::new();
+        for name in &group.volumes {
+            for (key, service, slot) in volumes::services(after, name).filter(|(key, ..)| key.stack == stack.spec.name)
+            {
+                let own = declared(stack, service).filter(|one| one.mounted.name_for(slot).as_deref() == Some(name));
+                mounts.extend(own.map(|one| (one.settings.standby.is_some(), key, name)));
             }
         }
-        let (name, (key, ..)) = users.first()?;
-        if group.candidates(after, now).is_empty() && !group.candidates(before, now).is_empty() {
-            return Some(format!(
-                "the placement constraints of {key} leave no host for the standby copy of volume {name}"
-            ));
-        }
-        let accepts_loss = group.spec.max_loss.is_some()
-            || others.iter().any(|(.., standby)| standby.is_some_and(|one| one.max_loss.is_some()));
-        let (name, key, lossy, _) = others.iter().find(|(_, _, other, standby)| {
-            standby.and_then(|one| one.sync_size).or_else(|| sync_size(after, other)).is_none()
-        })?;
-        (group.spec.auto_failover && !accepts_loss).then(|| {
-            format!(
-                "volume {name} would no longer fail over, because {key} also mounts {lossy}, which is not synchronous"
-            )
-        })
+        let (_, key, name) = mounts.into_iter().max().filter(|(is_own, ..)| !is_own)?;
+        (group.candidates(after, now).is_empty() && !group.candidates(before, now).is_empty())
+            .then(|| format!("the placement constraints of {key} leave no host for the standby copy of volume {name}"))
     })
 }
 
@@ -235,13 +249,6 @@ pub fn warnings(state: &State, deployed: Option<&StackSpec>, spec: &StackSpec) -
                 spec.services.values().filter(mounts_it).chain(foreign.iter().map(|(_, one, _)| &*one.spec));
             users.all(|one| matches_constraints(node, one))
         };
-        let is_lossy = |other: &Cow<'_, str>| *other != name && sync_size(state, other).is_none();
-        let has_lossy = foreign.iter().any(|(_, one, slot)| copied(state, one, *slot).any(|other| is_lossy(&other)));
-        if standby.auto_failover && standby.max_loss.is_none() && has_lossy {
-            warnings.push(format!(
-                "volume `{key}` will not fail over: a service of another stack mounts it beside a volume that is not synchronous"
-            ));
-        }
         if needs_single_copy(volume) && state.nodes.len() > 1 && state.nodes.values().filter(admits).count() == 1 {
             warnings
                 .push(format!("volume `{key}` gets no standby copy: its services' constraints admit only one host"));

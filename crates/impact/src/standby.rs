@@ -17,6 +17,9 @@ use stack_planner::volumes::{self, CopyState, KeptReason, VolumeCopy, inventory,
 /// A copy is overdue when it is this much older than three intervals.
 const GRACE: Milliseconds = Milliseconds::from_seconds(60);
 
+/// The search for a host with room visits the tasks of each, and is repeated at every change of the state.
+const MAX_EXAMINED: usize = 64;
+
 /// Volumes that are copied at the same point in time, because the same tasks use them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Group {
@@ -67,23 +70,23 @@ fn until_converted(stack: &Stack, volume: Declared<'_>, spec: StandbySpec) -> Op
     Some(StandbySpec { every: spec.every.min(earlier.every), max_loss: spec.max_loss.or(earlier.max_loss), ..spec })
 }
 
+/// What the stack files say in `x-stack-standby` of a volume.
+pub(crate) fn settings<'a>(state: &'a State, name: &'a str) -> impl Iterator<Item = StandbySpec> + 'a {
+    volumes::services(state, name).filter_map(move |(key, service, slot)| {
+        let all = declared(state.stacks.get(&key.stack)?, service);
+        let mut own = all.filter(|volume| volume.mounted.name_for(slot).as_deref() == Some(name));
+        own.find_map(|volume| volume.settings.standby)
+    })
+}
+
 /// The `size` that the stack files give to a volume with `mode: sync`.
 #[must_use]
 pub fn sync_size(state: &State, name: &str) -> Option<u64> {
-    let sizes = volumes::services(state, name).filter_map(|(key, service, slot)| {
-        let all = declared(state.stacks.get(&key.stack)?, service);
-        let mut own = all.filter(|volume| volume.mounted.name_for(slot).as_deref() == Some(name));
-        own.find_map(|volume| volume.settings.standby?.sync_size)
-    });
-    sizes.max()
+    settings(state, name).filter_map(|standby| standby.sync_size).max()
 }
 
 /// The volumes of a slot that belong into its standby copy.
-pub(crate) fn copied<'a>(
-    state: &State,
-    service: &'a Service,
-    slot: Slot,
-) -> impl Iterator<Item = Cow<'a, str>> + use<'a> {
+fn copied<'a>(state: &State, service: &'a Service, slot: Slot) -> impl Iterator<Item = Cow<'a, str>> + use<'a> {
     let all = volumes::versions(state, service).flat_map(|spec| spec.volumes.values());
     all.filter(|volume| is_copied(volume)).filter_map(move |volume| volume.name_for(slot))
 }
@@ -201,7 +204,32 @@ impl Group {
         };
         let mut usable: Vec<&Node> = state.nodes.values().filter(is_usable).collect();
         usable.sort_by_cached_key(rank);
-        usable.into_iter().rev().map(|node| node.id).collect()
+        let mut candidates: Vec<NodeId> = usable.into_iter().rev().map(|node| node.id).collect();
+        self.prefer_room(state, &mut candidates);
+        candidates
+    }
+
+    /// Why its tasks could not start on a node after a failover: a port, `max_replicas_per_node` or reservations.
+    #[must_use]
+    pub fn lack_of_room(&self, state: &State, node: NodeId) -> Option<String> {
+        let users = self.volumes.iter().flat_map(|name| volumes::services(state, name));
+        let mut slots: Vec<_> = users.filter(|(_, service, _)| !service.removing).collect();
+        slots.sort_by_key(|(key, _, slot)| (*key, *slot));
+        slots.dedup_by_key(|(key, _, slot)| (*key, *slot));
+        stack_planner::lack_of_room(state, state.nodes.get(&node)?, &slots)
+    }
+
+    /// With `failover: auto`, puts a host first on which its tasks could start.
+    pub fn prefer_room(&self, state: &State, candidates: &mut [NodeId]) {
+        let has_room = |node: &NodeId| self.lack_of_room(state, *node).is_none();
+        if !self.spec.auto_failover || candidates.first().is_none_or(has_room) {
+            return;
+        }
+        let is_better = |node: &NodeId| state.is_up(*node) && self.suits_failover(state, *node) && has_room(node);
+        let better = candidates.iter().take(MAX_EXAMINED).position(is_better);
+        if let Some(front) = better.and_then(|position| candidates.get_mut(..=position)) {
+            front.rotate_right(1);
+        }
     }
 
     /// A human-readable description of the copy's problem, if any.

@@ -90,6 +90,7 @@ pub fn targets(state: &State, full: &FullDisks, now: Timestamp) -> Vec<(Group, O
             candidates.sort_by_key(|node| {
                 (!(state.is_up(*node) || is_back(*node)), !group.suits_failover(state, *node), Some(*node) != paired)
             });
+            group.prefer_room(state, &mut candidates);
         }
         let target = moving.or_else(|| full.choose(&group.name, &candidates, now));
         (group, target)

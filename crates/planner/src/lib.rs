@@ -39,6 +39,6 @@ pub use rejected::Rejected;
 pub use rollout::machine::{Rollout, Update, UpdateState};
 pub use rollout::status::{ServiceStatus, service_status};
 pub use rollout::{HISTORY, desired_slots, is_current};
-pub use schedule::{is_full, matches_constraints};
+pub use schedule::{is_full, lack_of_room, matches_constraints};
 pub use shared_map::SharedMap;
 pub use state::{ControllerMember, PreviousVersion, Service, Stack, State, StoredFile, Unplaced};

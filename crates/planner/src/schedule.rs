@@ -310,6 +310,22 @@ pub(crate) fn shortage(state: &State, node: &Node, key: &ServiceKey, service: &S
 }
 
 /// The CPU and the memory that a task and its sidecars reserve.
+/// Why a node could not start the tasks of these slots beside its other ones, even if it were up and active.
+#[must_use]
+pub fn lack_of_room(state: &State, node: &Node, slots: &[(&ServiceKey, &Service, Slot)]) -> Option<String> {
+    let node = Node { readiness: Readiness::Ready, availability: Availability::Active, ..node.clone() };
+    let is_own = |task: &Task| slots.iter().any(|(key, _, slot)| (*key, *slot) == (&task.service, task.slot));
+    let (mut load, named) = (Load::default(), Default::default());
+    state.tasks_on(node.id).filter(|task| task.is_active() && !is_own(task)).for_each(|task| load.add(task.into()));
+    slots.iter().filter(|(_, service, _)| !service.is_sidecar()).find_map(|(key, service, _)| {
+        let request = TaskRequest { tolerates_full_disk: true, ..TaskRequest::new(key, service, None) };
+        // The other service may get there only after a failure.
+        let found = rejection(state, &node, &load, request).filter(|why| !matches!(why, Unschedulable::Affinity(_)));
+        load.add(load::Usage { service: key, spec: &service.task_spec, named: &named });
+        found.map(|why| format!("{} for `{key}`", why.of(true)))
+    })
+}
+
 fn reservations(task: &TaskSpec) -> (u64, u64) {
     task.with_sidecars().fold((0, 0), |(cpu, memory), TaskSpec { resources, .. }| {
         (

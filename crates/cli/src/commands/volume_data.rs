@@ -231,7 +231,8 @@ pub async fn wait_for_move(
             return Err(Failure::new(ExitCode::NotConverged, format!("volume `{name}` was removed during its move")));
         };
         if let Some(failed) = volume.failed_move.filter(|failed| failed.generation >= revision) {
-            let message = format!("{name} stays on {}: {}", volume.nodes.join(" "), failed.reason);
+            let verb = if volume.nodes.contains(&failed.to) { "has not moved, but is" } else { "stays" };
+            let message = format!("{name} {verb} on {}: {}", volume.nodes.join(" "), failed.reason);
             return Err(Failure::new(ExitCode::NotConverged, message));
         }
         match volume.moving {

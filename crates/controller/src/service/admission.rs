@@ -27,7 +27,7 @@ pub(super) fn check(state: &State, command: &Command, now: Timestamp) -> Result<
     awaited_hosts::check(state, command)?;
     check_handovers(state, command)?;
     check_single_copies(state, command)?;
-    check_foreign_failover(state, command, now)?;
+    check_failovers_remain(state, command, now)?;
     check_working_replicas_stay(state, command)?;
     check_steps_have_run(state, command)?;
     check_atomic(state, command)?;
@@ -265,14 +265,15 @@ fn check_stand_ins_stay(state: &State, command: &Command) -> Result<(), Failure>
     Err(Failure::new(ErrorCode::Conflict, message).with_hint(hint))
 }
 
-fn check_foreign_failover(state: &State, command: &Command, now: Timestamp) -> Result<(), Failure> {
+fn check_failovers_remain(state: &State, command: &Command, now: Timestamp) -> Result<(), Failure> {
     let (Command::PutStack { spec, .. } | Command::Release { spec, .. } | Command::EditStack { spec, .. }) = command
     else {
         return Ok(());
     };
     let is_paired = |name: String| state.volumes.get(&name).is_some_and(|one| one.replication.is_some());
-    let mut foreign = spec.volumes.iter().filter(|(_, volume)| volume.standby.is_none());
-    let is_concerned = foreign.any(|(key, volume)| is_paired(spec.name.full_name(volume.name.as_ref(), key)));
+    let is_concerned = spec.volumes.iter().any(|(key, volume)| {
+        volume.standby.is_some_and(|one| one.auto_failover) || is_paired(spec.name.full_name(volume.name.as_ref(), key))
+    });
     let Some(after) = is_concerned.then(|| applied(state, command)).flatten() else { return Ok(()) };
     let message = after.stacks.get(&spec.name).and_then(|stack| failover::disarmed_by(state, &after, stack, now));
     let hint = "the services of a volume fail over together: give their other volumes `mode: sync`, and let them run on its standby host";

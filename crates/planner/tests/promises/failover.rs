@@ -16,7 +16,7 @@ use stack_planner::plan::volume_steps::{self, VolumeStep};
 use stack_planner::state::ControllerMember;
 use stack_planner::volumes::moves::VolumeChange;
 use stack_planner::volumes::{carrying, copies, pairing};
-use stack_testkit::cluster::{Cluster, node};
+use stack_testkit::cluster::{Cluster, GIB, node};
 use stack_testkit::specs::{key, service, stack_name};
 
 use crate::moves::{number_of, with_volumes};
@@ -445,9 +445,13 @@ fn another_stack_cannot_end_the_failover_of_a_volume() {
         let found = disarmed_by(&before, &cluster.state, &cluster.state.stacks[&stack_name("tool")], cluster.now);
         assert_eq!(found.is_some(), expected.is_some(), "{found:?}");
         assert!(found.unwrap_or_default().ends_with(expected.unwrap_or_default()));
-        // In the other order, the stack of the volume is warned.
-        let found = warnings(&cluster.state, None, &cluster.state.stacks[&stack_name("shop")].spec);
-        assert_eq!(found.len(), usize::from(expected.is_some()), "{found:?}");
+        // In the other order, the stack of the volume is told.
+        let shop = &cluster.state.stacks[&stack_name("shop")];
+        let found = match is_pinned {
+            true => warnings(&cluster.state, None, &shop.spec).pop(),
+            false => disarmed_by(&Cluster::of_nodes(3).state, &cluster.state, shop, cluster.now),
+        };
+        assert_eq!(found.is_some(), expected.is_some(), "{found:?}");
     }
 }
 
@@ -499,4 +503,23 @@ fn a_pairing_outlasts_its_service_until_the_holder_is_heard() {
             assert_eq!(pair.failover().map(|failover| failover.lost_since), Some(None));
         }
     }
+}
+
+#[test]
+fn the_copy_goes_to_a_host_where_the_task_could_start() {
+    let mut pair = Pair::new(None);
+    let (first, third) = (pair.standby, 6 - pair.holder - pair.standby);
+    let mut spec = (*pair.cluster.state.stacks[&stack_name("shop")].spec).clone();
+    spec.services.values_mut().for_each(|db| db.resources.memory_reservation_bytes = 5 * GIB);
+    pair.cluster.deploy(spec);
+    let occupy = |pair: &mut Pair, number: u64, name: &str| {
+        pair.cluster.label(number, name, "yes");
+        let other = service("other").reserve_memory(5 * GIB).only_where(&format!("node.labels.{name}"), "yes");
+        pair.cluster.deploy(stack_testkit::specs::stack(name, [("other", other)]));
+        pair.cluster.decide();
+        targets(&pair.cluster.state, &FullDisks::default(), pair.cluster.now).remove(0).1
+    };
+    assert_eq!(occupy(&mut pair, first, "one"), Some(node(third)));
+    assert_eq!(occupy(&mut pair, third, "two"), Some(node(first)), "a copy is better than none");
+    assert!(pair.obstacle().is_some_and(|reason| reason.contains("free memory")), "{:?}", pair.obstacle());
 }

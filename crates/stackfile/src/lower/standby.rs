@@ -88,6 +88,18 @@ pub(super) fn check(spec: &StackSpec, top: &Fields<'_>, journal: &mut Journal) {
             journal
                 .push(Problem::new(Code::BadValue, fields.key_place(KEY), &fields.path.key(KEY), message).hint(hint));
         }
+        if volume.standby.is_some_and(|one| one.auto_failover && one.sync_size.is_some() && one.max_loss.is_none()) {
+            let mut mounts =
+                spec.services.values().filter(mounts_it).flat_map(|one| one.container.relative_mounts.values());
+            if let Some(mount) = mounts.find(|mount| mount.writable) {
+                let (fields, source) = (volumes.fields(key), &mount.source);
+                let message = format!("volume `{key}` fails over only as long as nothing has written to `{source}`");
+                let hint = "mount that with `:ro`, or accept the loss of its last writes with `max_loss`";
+                journal.push(
+                    Problem::new(Code::Differs, fields.key_place(KEY), &fields.path.key(KEY), message).hint(hint),
+                );
+            }
+        }
         let (reason, hint) = if replicas.is_empty() {
             ("no service of this stack mounts it", "set it in the stack whose service mounts the volume")
         } else if volume.driver_options.contains_key("device") {

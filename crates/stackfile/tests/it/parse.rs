@@ -671,3 +671,17 @@ fn one_cause_gives_one_diagnostic() {
     let errors = plugin.parse().unwrap_err();
     assert!(errors.contains("remove `driver` and `driver_opts`") && errors.ends_with("1 error\n"), "{errors}");
 }
+
+#[test]
+fn a_writable_relative_mount_endangers_a_failover_without_loss() {
+    for (mount, more, is_warned) in
+        [("./w:/w", "", true), ("./w:/w:ro", "", false), ("./w:/w", ", max_loss: 1m", false)]
+    {
+        let text = format!(
+            "services: {{db: {{image: 'db:1', volumes: ['d:/d', '{mount}']}}}}\n\
+             volumes: {{d: {{x-stack-standby: {{failover: auto, mode: sync, size: 1G{more}}}}}}}"
+        );
+        let output = render_all(&parse_beside(&text, "/srv/shop").unwrap().warnings);
+        assert_eq!(output.contains("nothing has written to `./w`"), is_warned, "{output}");
+    }
+}

@@ -245,7 +245,10 @@ fn a_synchronous_volume_that_fills_up_is_a_problem_until_it_grows() {
     let image = site.cluster.json(&["ps"])[0]["image"].as_str().unwrap().to_owned();
     let mounts = ["--mount", "src=shop_orders,dst=/data", "--mount", "src=scratch,dst=/scratch"];
     let tool = docker(&site.cluster, "node1", &[&["service", "create", "-d"], &mounts[..], &[&image]].concat());
-    assert!(text(&tool).contains("shop_orders would no longer fail over"), "{}", text(&tool));
+    let update = ["service", "update", "-d", "--mount-add", "src=scratch,dst=/scratch", "shop_orders"];
+    for output in [tool, docker(&site.cluster, "node1", &update)] {
+        assert!(text(&output).contains("shop_orders would not fail over"), "{}", text(&output));
+    }
     exec(&site, "shop/orders", "fallocate -l $(df -k /data | awk 'END { print $4 - 4096 }')K /data/ballast");
     site.wait_for_status("raise the `size`");
     site.deploy(&[Service::file("orders", SYNC)], |_| {});
