@@ -44,7 +44,10 @@ pub fn leases<'a>(state: &'a State, group: &'a Group) -> Option<(NodeId, BTreeMa
 /// # Errors
 /// Says why none does.
 pub fn successor(state: &State, group: &Group, time: Timestamp) -> Result<NodeId, String> {
-    let is_missing = |name: &&String| state.is_up(group.source) && inventory::is_missing(state, name, group.source);
+    let is_promoting = |name: &str| state.volumes.get(name).is_some_and(|volume| volume.promotion().is_some());
+    let is_missing = |name: &&String| {
+        state.is_up(group.source) && !is_promoting(name) && inventory::is_missing(state, name, group.source)
+    };
     if let Some(name) = group.volumes.iter().find(is_missing).filter(|name| standby::newest(state, name).is_some()) {
         return Err(format!("{} is up, but lacks {name}: run `stack volume promote`", node_name(state, group.source)));
     }
@@ -249,7 +252,10 @@ pub fn warnings(state: &State, deployed: Option<&StackSpec>, spec: &StackSpec) -
                 spec.services.values().filter(mounts_it).chain(foreign.iter().map(|(_, one, _)| &*one.spec));
             users.all(|one| matches_constraints(node, one))
         };
-        if needs_single_copy(volume) && state.nodes.len() > 1 && state.nodes.values().filter(admits).count() == 1 {
+        if (standby.auto_failover || standby.sync_size.is_some())
+            && state.nodes.len() > 1
+            && state.nodes.values().filter(admits).count() == 1
+        {
             warnings
                 .push(format!("volume `{key}` gets no standby copy: its services' constraints admit only one host"));
         }

@@ -318,6 +318,14 @@ pub(crate) fn needs<'a>(
             rest(state, service, tasks, &mut needs);
             continue;
         }
+        if let Some(last) = stands_in.then(|| stand_ins::ended_by_promotion(state, key, *slot)).flatten() {
+            let stable = stable.filter(|stable| is_current(stable, last));
+            let version = stable.unwrap_or(service);
+            if is_current(version, last) && !version.rollout.is_gated() {
+                needs.refill(state, (key, version), (*slot, tasks), &SlotState::Empty, stable.is_some(), now);
+                continue;
+            }
+        }
         if !desired.contains(slot) {
             let is_drained =
                 |task: &Task| state.nodes.get(&task.node).is_none_or(|node| node.availability == Availability::Drain);

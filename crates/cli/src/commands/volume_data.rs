@@ -198,7 +198,14 @@ pub async fn move_to(
     task_timeouts: Option<TaskTimeouts>,
 ) -> Result<ExitCode, Failure> {
     let before = Snapshot::take(client, name).await?;
+    let volumes: Vec<VolumeView> = lookup::list(client, routes::VOLUMES).await?;
+    let standby = volumes.into_iter().find(|volume| volume.name == name).and_then(|volume| volume.standby);
+    let replica = standby.filter(|standby| standby.in_sync == Some(true)).and_then(|standby| standby.node);
+    let is_elsewhere = replica.is_some() && to.is_some() && to != replica;
     let begun = begin_move(client, name, to).await?;
+    if is_elsewhere {
+        output::progress(&format!("{name} has no synchronous copy until the new host has all of it"));
+    }
     let Some(task_timeouts) = task_timeouts else {
         output::progress(&format!("moving {name}; `stack volume inspect {name}` shows its state"));
         return Ok(ExitCode::Done);

@@ -320,7 +320,8 @@ fn start_task(state: &mut State, start: NewTask, instead_of: Option<TaskId>, loa
     let service = stable.as_ref().unwrap_or(current);
     let is_replacement = rollout::stable::may_stand_in(state, &start.service)
         && state.tasks_in(&start.service, start.slot).any(Task::is_active);
-    if (current.removing && !is_replacement)
+    let follows_data = || rollout::stand_ins::ended_by_promotion(state, &start.service, start.slot).is_some();
+    if (current.removing && !is_replacement && !follows_data())
         || service.rollout.is_gated()
         || service.version != start.version
         || state.tasks.contains_key(&start.id)

@@ -226,3 +226,15 @@ pub(crate) fn heal<'a>(
     }
     true
 }
+
+/// The last task of a removed service's slot, if a promotion has ended it and has left its data on another host.
+pub(crate) fn ended_by_promotion<'a>(state: &'a State, key: &'a ServiceKey, slot: Slot) -> Option<&'a Task> {
+    let service =
+        state.services.get(key).filter(|service| service.removing && state.controllers_support(PROTOCOL_0_4))?;
+    state.stacks.get(&key.stack).filter(|stack| !stack.removing)?;
+    let last = state.tasks_in(key, slot).max_by_key(|task| (task.is_active(), task.revision))?;
+    let stable = service.as_stable();
+    let anchor = location::bound(state, key, stable.as_ref().unwrap_or(service), slot)?;
+    let has_moved = anchor.hold == location::Hold::Volume && anchor.node != last.node;
+    (has_moved && !last.is_active() && last.status.phase == Phase::Lost).then_some(last)
+}

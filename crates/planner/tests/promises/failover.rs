@@ -523,3 +523,21 @@ fn the_copy_goes_to_a_host_where_the_task_could_start() {
     assert_eq!(occupy(&mut pair, third, "two"), Some(node(first)), "a copy is better than none");
     assert!(pair.obstacle().is_some_and(|reason| reason.contains("free memory")), "{:?}", pair.obstacle());
 }
+
+#[test]
+fn a_renamed_service_whose_successor_cannot_start_follows_the_failover() {
+    let mut pair = Pair::new(None);
+    let mut spec = (*pair.cluster.state.stacks[&stack_name("shop")].spec).clone();
+    let mut renamed = spec.services.remove(&key("shop/db").service).expect("a service");
+    renamed.resources.memory_reservation_bytes = 100 * GIB;
+    spec.services.insert(key("shop/db2").service, renamed);
+    pair.cluster.deploy(spec);
+    pair.cluster.settle();
+    assert_eq!(pair.cluster.active("shop/db").len(), 1);
+    pair.lose_holder();
+    pair.cluster.decide();
+    pair.run(6000);
+    pair.let_standby_expire();
+    pair.cluster.decide();
+    assert_eq!(Vec::from_iter(pair.cluster.active("shop/db").iter().map(|task| task.node)), [node(pair.standby)]);
+}
