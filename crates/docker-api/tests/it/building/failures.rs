@@ -38,7 +38,8 @@ fn failure_reports_its_reason() {
             clean(&served).await;
         }
         assert!(served.engine.images().get("never").is_err());
-        let (_, text) = served.post_json("/build?version=2&session=none", &serde_json::json!({})).await;
+        let (_, text) =
+            served.post_json("/build?version=2&session=none&remote=client-session", &serde_json::json!({})).await;
         assert!(text.contains("the client has no file transfer session"), "{text}");
     });
 }

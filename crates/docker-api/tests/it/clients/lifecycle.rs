@@ -201,7 +201,7 @@ fn the_docker_cli_can_drive_it() {
         let web = served.start(WEB, "web", "trap 'exit 0' TERM; echo ready; while :; do sleep 0.05; done").await;
         served.start(WORK, "work", "seq 1 5; exit 7").await;
         let version = run(&["version", "--format", "{{.Server.Version}} {{.Server.APIVersion}}"]).await;
-        assert_eq!(version.trim(), "29.9.3 1.51");
+        assert_eq!(version.trim(), "29.9.3 1.57");
         run(&["version"]).await;
         assert!(run(&["info"]).await.contains("Server Version: 29.9.3"));
         assert_eq!(run(&["wait", "work"]).await.trim(), "7");
