@@ -55,6 +55,7 @@ pub fn successor(state: &State, group: &Group, time: Timestamp) -> Result<NodeId
         let is_offered = |name: &String| pairing::of(state, name).is_some_and(|pairing| !pairing.terms.mirrored);
         let reason = match group.volumes.iter().all(is_offered) {
             _ if state.controllers.len() < MIN_CONTROLLERS => TOO_FEW_CONTROLLERS,
+            true if !state.is_up(group.source) => "its host was lost before it had confirmed a new lease",
             true => {
                 "its host has not confirmed the lease; a container from an earlier release needs a restart for that"
             }
