@@ -211,7 +211,7 @@ fn a_host_that_shuts_down_hands_its_volumes_over_without_loss() {
 }
 
 #[test]
-fn a_copy_outlasts_the_removal_of_a_stack_whose_host_has_just_died() {
+fn a_failover_outlasts_the_removal_of_a_stack_whose_host_has_just_died() {
     let (site, service) = (Site::up(5, &["--set", "node_timeout=8s"]), Service::file("orders", SYNC));
     let file = site.stack_file(std::slice::from_ref(&service), |file| {
         file["services"]["orders"]["deploy"]["placement"] = json!({"constraints": ["node.role == worker"]});
@@ -225,7 +225,6 @@ fn a_copy_outlasts_the_removal_of_a_stack_whose_host_has_just_died() {
         let output = site.cluster.stack(&["deploy", "--detach", &file]);
         output.status.success().then_some(()).ok_or_else(|| text(&output))
     });
-    crate::standby::promote(&site.cluster, "shop_orders");
     site.wait_for_commit(&service, |host| host == standby);
     assert_eq!(site.audit(&service, &[]), Ok(()));
     site.cluster.down();
