@@ -1,4 +1,4 @@
-//! Pure. What a change of the state affects. Nothing here is replicated, so a correction needs no protocol gate.
+//! Pure. What a change of the state affects, and which releases can follow it. Nothing here is replicated, so a correction needs no protocol gate.
 
 mod assignment;
 pub mod backends;
@@ -27,6 +27,7 @@ mod network_document;
 pub mod one_offs;
 pub mod origin;
 pub mod plans;
+pub mod protocol;
 pub mod redaction;
 pub mod registry_paths;
 pub mod removal;

@@ -160,7 +160,8 @@ pub struct AlertUpdate {
 
 impl AlertChange {
     /// Whether release 0.3 can read it.
-    pub(crate) fn is_in_0_3(&self) -> bool {
+    #[must_use]
+    pub fn is_in_0_3(&self) -> bool {
         match self {
             Self::FailedSteps(_) | Self::RefusingUpstreams(_) => false,
             Self::Observe(observations) => {

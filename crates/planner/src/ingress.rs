@@ -152,7 +152,9 @@ pub enum IngressChange {
 }
 
 impl IngressChange {
-    pub(crate) const fn is_in_0_3(&self) -> bool {
+    /// Whether release 0.3 can read it.
+    #[must_use]
+    pub const fn is_in_0_3(&self) -> bool {
         !matches!(self, Self::Close(_) | Self::Dns(Some(DnsSettings { provider: DnsProvider::Client { .. }, .. })))
     }
 }

@@ -15,7 +15,6 @@ pub mod names;
 pub mod networks;
 pub mod partners;
 pub mod plan;
-pub mod protocol;
 mod rejected;
 pub mod release;
 pub mod renames;

@@ -319,6 +319,12 @@ impl State {
         self.nodes.get(&node).is_some_and(|node| node.readiness == Readiness::Ready) && !self.is_pending(node)
     }
 
+    /// Until an upgrade is confirmed, the log stays readable for the programs that it has replaced.
+    #[must_use]
+    pub fn max_protocol(&self) -> u32 {
+        self.upgrade.as_ref().map_or(u32::MAX, |upgrade| upgrade.plan.protocol)
+    }
+
     /// Whether an upgrade restarts the daemon of a node, whose tasks keep running.
     #[must_use]
     pub fn is_restarting(&self, node: NodeId, now: Timestamp) -> bool {

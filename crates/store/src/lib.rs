@@ -28,8 +28,8 @@ use serde::{Deserialize, Serialize};
 use stack_api::ErrorCode;
 pub use stack_api::clock::now;
 use stack_identity::mesh::{Mesh, MeshError, with_request_id};
+use stack_impact::protocol::{Gated as _, MinProtocol, outdated_controller};
 use stack_model::{NodeId, Origin, ProposalId, Timestamp};
-use stack_planner::protocol::MinProtocol;
 use stack_planner::{Applied, Command, Rejected, State};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -822,7 +822,7 @@ impl Store {
 }
 
 pub fn check_protocol(state: &State, required: MinProtocol) -> Result<(), ProposeError> {
-    let Some(node) = state.outdated_controller(required) else { return Ok(()) };
+    let Some(node) = outdated_controller(state, required) else { return Ok(()) };
     Err(ProposeError::OutdatedController { name: node.name.clone(), feature: required.feature })
 }
 

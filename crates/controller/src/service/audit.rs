@@ -10,12 +10,13 @@ use parking_lot::{Mutex, MutexGuard};
 use stack_api::access::AuditQuery;
 use stack_api::routes::Route;
 use stack_identity::Peer;
+use stack_impact::protocol;
 use stack_model::StackName;
 use stack_model::access::ObjectKind;
 use stack_model::audit::{AuditEntry, AuditKind};
 use stack_model::node::PROTOCOL_0_3;
+use stack_planner::Command;
 use stack_planner::access::owners;
-use stack_planner::{Command, protocol};
 use stack_store::Store;
 use tokio::sync::{Notify, watch};
 

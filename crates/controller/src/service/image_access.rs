@@ -8,13 +8,14 @@ use stack_api::ErrorCode;
 use stack_api::builds::{BuildConfinement, BuildContext, BuildImageRequest};
 use stack_api::session::{RegistryAccess, RegistryAnswer};
 use stack_api::views::{ImageSource, ResolvedImage};
+use stack_impact::protocol;
 use stack_impact::registry_paths;
 use stack_model::access::{Exception, ExceptionKind as Kind, ObjectKind, Principal, Proof, Right};
 use stack_model::node::PROTOCOL_0_4;
 use stack_model::{Digest, Reference, StackName, shipping};
 use stack_planner::access::{AccessChange, owners};
 use stack_planner::images::path_of_name;
-use stack_planner::{Command, State, protocol};
+use stack_planner::{Command, State};
 
 use super::confinement::{Limits, max_memory_bytes};
 use super::images::stored_name;

@@ -12,12 +12,13 @@ use stack_api::routes;
 use stack_api::views::Written;
 use stack_certificates::{acme, x509};
 use stack_impact::ingress::{awaited_names, document_for};
+use stack_impact::protocol;
 use stack_impact::substitutes;
 use stack_model::ingress::{DnsProvider, DnsSettings, IngressSettings};
 use stack_model::{Readiness, ServiceKey};
 use stack_planner::ingress::certificates::{Issuer, schedule};
 use stack_planner::ingress::{self, AcmeAccount, IngressChange};
-use stack_planner::{Command, State, protocol};
+use stack_planner::{Command, State};
 
 use super::session::{LONG_POLL_TIMEOUT, long_poll, only_the_leader};
 use super::{Context, Failure, admission};

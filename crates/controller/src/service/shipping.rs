@@ -6,12 +6,13 @@ use std::time::Duration;
 use futures::future::join_all;
 use stack_api::shipping::{HostMountPreview, HostMountRequest, MountHost, MountPreview, MountRequest, TaskPath};
 use stack_api::{ErrorCode, routes};
+use stack_impact::protocol;
 use stack_model::node::PROTOCOL_0_4;
 use stack_model::shipping::{RelativeMount, Shipment, ShippedFiles};
 use stack_model::spec::MountSource;
 use stack_model::{ContainerSpec, NodeId, Phase, Readiness, ServiceKey, StackName, StackSpec};
 use stack_planner::volumes::{self, inventory};
-use stack_planner::{Stack, State as ClusterState, protocol};
+use stack_planner::{Stack, State as ClusterState};
 
 use super::sharing::is_available;
 use super::{Context, Failure, admission, hosts};

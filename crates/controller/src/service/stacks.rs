@@ -9,10 +9,10 @@ use stack_api::releases::{ReleaseRequest, ReleaseSettings};
 use stack_api::views::{
     DeployResponse, PlanView, ServiceView, StackDetail, StackStatus, StackView, Written, WrittenWithWarnings,
 };
+use stack_impact::protocol::MinProtocol;
 use stack_model::node::PROTOCOL_0_3;
 use stack_model::spec::{MountSource, ServiceSpec, StackSpec};
 use stack_model::{Contents, ServiceName, StackName};
-use stack_planner::protocol::MinProtocol;
 use stack_planner::release::ReleaseOptions;
 use stack_planner::{Command, State};
 

@@ -9,6 +9,7 @@ use stack_api::upgrades::{
     HostProgress, HostUpgradeCheck, UpgradeCheckView, UpgradeHostView, UpgradeRequest, UpgradeView,
 };
 use stack_api::{ErrorCode, routes};
+use stack_impact::protocol::Gated as _;
 use stack_leader::upgrade::{host_obstacle, log_protocol, version_obstacle};
 use stack_model::upgrade::{Upgrade, UpgradeChange, UpgradePlan};
 use stack_model::{Milliseconds, Node};

@@ -10,11 +10,12 @@ use stack_api::bodies::{CertificateRequest, CertificateResponse};
 use stack_api::token::AccessToken;
 use stack_api::views::Written;
 use stack_identity::{Subject, authority};
+use stack_impact::protocol;
 use stack_model::access::{Credential, Grant, ObjectKind, User, UserKind};
 use stack_model::node::PROTOCOL_0_3;
 use stack_model::{Digest, Milliseconds, Reference, Timestamp};
 use stack_planner::access::{AccessChange, owners};
-use stack_planner::{Command, Rejected, protocol};
+use stack_planner::{Command, Rejected};
 
 use super::images::stored_name;
 use super::{Actor, Context, Failure, admission, cluster, views};

@@ -10,11 +10,11 @@ use stack_api::routes::operations;
 use stack_api::volumes::{LastBackupView, VolumeNodeQuery};
 use stack_api::{ErrorCode, routes};
 use stack_impact::backups::{credentials, schedule_of};
+use stack_impact::protocol::MinProtocol;
 use stack_model::node::PROTOCOL_0_3;
 use stack_model::spec::BackupSpec;
 use stack_model::{Contents, Node, StackSpec};
 use stack_planner::names::node_name;
-use stack_planner::protocol::MinProtocol;
 use stack_planner::volumes::copies::{current_nodes, irreplaceable};
 
 use super::nodes::find_node;

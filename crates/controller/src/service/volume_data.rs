@@ -11,9 +11,9 @@ use stack_api::volumes::{
     BackupQuery, HostVolumeView, MoveVolumeRequest, RestoreQuery, RestoredVolumeView, VolumeUserState, VolumeUserView,
 };
 use stack_api::{ErrorCode, routes};
+use stack_impact::protocol::MinProtocol;
 use stack_model::node::{PROTOCOL_0_2, PROTOCOL_0_3, PROTOCOL_0_4};
 use stack_model::{Node, NodeId, Readiness, ServiceKey, Task};
-use stack_planner::protocol::MinProtocol;
 use stack_planner::volumes::moves::{Transfer, VolumeChange};
 use stack_planner::volumes::{self, Volume, carrying, copies};
 use stack_planner::{Command, Rejected};

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use stack_impact::assignment;
+use stack_impact::protocol::{Gated as _, outdated_controller};
 use stack_leader::liveness::{Liveness, Timeouts};
 use stack_leader::{CaRotation, Decision, Now, PureStep, backups, images};
 use stack_model::{Draining, Milliseconds, NodeId, Readiness, Report, Timestamp};
@@ -97,7 +98,7 @@ impl World {
     /// Applies one log entry and checks the invariants.
     pub(super) fn commit(&mut self, command: Command) -> Result<Result<Applied, Rejected>, String> {
         let kind = command.kind();
-        if let Some(node) = self.state.outdated_controller(command.min_protocol()) {
+        if let Some(node) = outdated_controller(&self.state, command.min_protocol()) {
             return Err(format!("`{kind}` needs a later protocol than that of controller {}", node.id));
         }
         let before = self.state.clone();

@@ -3,10 +3,8 @@
 
 use stack_model::node::{PROTOCOL_0_2, PROTOCOL_0_3, PROTOCOL_0_4};
 use stack_model::{Availability, Node, StackSpec};
-
-use crate::command::{Change, Command};
-use crate::state::State;
-use crate::volumes::moves::VolumeChange;
+use stack_planner::volumes::moves::VolumeChange;
+use stack_planner::{Change, Command, State};
 
 /// The lowest [`stack_model::NodeDescription::protocol`] that supports a feature.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -36,11 +34,15 @@ fn highest(requirements: impl IntoIterator<Item = MinProtocol>) -> MinProtocol {
     requirements.into_iter().max().unwrap_or(ANY)
 }
 
-impl Command {
-    /// The minimum protocol that every controller must support before this command may enter the log. The patterns name
-    /// all fields, so that a new field does not compile until it is classified here.
+/// What enters the log. The patterns name all fields, so that a new field does not compile until it is classified here.
+pub trait Gated {
+    /// The minimum protocol that every controller must support.
     #[must_use]
-    pub fn min_protocol(&self) -> MinProtocol {
+    fn min_protocol(&self) -> MinProtocol;
+}
+
+impl Gated for Command {
+    fn min_protocol(&self) -> MinProtocol {
         match self {
             Self::Initialize { identity: _ }
             | Self::RotateToken { role: _, token: _ }
@@ -121,7 +123,7 @@ impl Command {
     }
 }
 
-impl Change {
+impl Gated for Change {
     fn min_protocol(&self) -> MinProtocol {
         const HELD_TASKS: MinProtocol = needs(PROTOCOL_0_2, "pulling an image before the previous task stops");
         match self {
@@ -163,8 +165,8 @@ impl Change {
     }
 }
 
-impl VolumeChange {
-    const fn min_protocol(&self) -> MinProtocol {
+impl Gated for VolumeChange {
+    fn min_protocol(&self) -> MinProtocol {
         match self {
             Self::BackUp(last) if last.succeeded.is_some() => {
                 needs(PROTOCOL_0_3, "recording the last successful backup")
@@ -225,17 +227,9 @@ pub fn for_nodes(spec: &StackSpec) -> MinProtocol {
     )
 }
 
-impl State {
-    /// A controller that lacks a feature.
-    #[must_use]
-    pub fn outdated_controller(&self, required: MinProtocol) -> Option<&Node> {
-        let mut controllers = self.controllers.keys().filter_map(|id| self.nodes.get(id));
-        controllers.find(|node| node.description.protocol.min(self.max_protocol()) < required.version)
-    }
-
-    /// Until an upgrade is confirmed, the log stays readable for the programs that it has replaced.
-    #[must_use]
-    pub fn max_protocol(&self) -> u32 {
-        self.upgrade.as_ref().map_or(u32::MAX, |upgrade| upgrade.plan.protocol)
-    }
+/// A controller that lacks a feature.
+#[must_use]
+pub fn outdated_controller(state: &State, required: MinProtocol) -> Option<&Node> {
+    let mut controllers = state.controllers.keys().filter_map(|id| state.nodes.get(id));
+    controllers.find(|node| node.description.protocol.min(state.max_protocol()) < required.version)
 }
