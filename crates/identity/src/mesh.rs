@@ -59,6 +59,12 @@ pub enum MeshError {
 }
 
 impl MeshError {
+    /// The message with the name of the host instead of its id.
+    #[must_use]
+    pub fn naming(&self, node: &stack_model::Node) -> String {
+        stack_api::error::full_text(self).replace(&node.id.to_string(), &node.name)
+    }
+
     /// Whether the other host responded.
     #[must_use]
     pub const fn is_answer(&self) -> bool {

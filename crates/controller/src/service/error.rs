@@ -143,6 +143,16 @@ impl From<IssueError> for Failure {
     }
 }
 
+impl Failure {
+    /// For a request to a known host.
+    pub(super) fn of_host(node: &stack_model::Node, error: MeshError) -> Self {
+        match error {
+            MeshError::Refused { .. } => error.into(),
+            other => Self::new(ErrorCode::Upstream, other.naming(node)),
+        }
+    }
+}
+
 impl From<MeshError> for Failure {
     fn from(error: MeshError) -> Self {
         match error {

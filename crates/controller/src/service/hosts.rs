@@ -32,8 +32,8 @@ pub(super) async fn call_with<A: DeserializeOwned>(
     headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
     let body = body.map(to_json).transpose()?.unwrap_or_default();
     let response =
-        context.store.mesh().send((node.id, node.address), method, path, headers, body.into(), timeout).await?;
-    read_json(node, response).await
+        context.store.mesh().send((node.id, node.address), method, path, headers, body.into(), timeout).await;
+    read_json(node, response.map_err(|error| Failure::of_host(node, error))?).await
 }
 
 pub(super) fn to_json(body: &impl Serialize) -> Result<Vec<u8>, Failure> {

@@ -71,12 +71,7 @@ pub(super) async fn send(
     path.extend(request.query.map(|query| format!("?{query}")));
     let method = Method::from_bytes(route.method.as_bytes()).unwrap_or_default();
     let response = context.store.mesh().stream((node.id, node.address), method, &path, headers, request.body).await;
-    response.map_err(|error| {
-        // The mesh knows only ids, and users know names.
-        let Failure(mut body) = error.into();
-        body.message = body.message.replace(&format!("{} at ", node.id), &format!("{} at ", node.name));
-        Failure(body)
-    })
+    response.map_err(|error| Failure::of_host(node, error))
 }
 
 /// Forwards a request that needs no processing by the controller. `node` is the host's name or id.
