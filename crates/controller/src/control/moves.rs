@@ -11,11 +11,11 @@ use stack_api::standby::{FlushRequest, HostPromoteRequest, RoundMode, SetAsideRe
 use stack_api::volumes::{FetchVolumeRequest, OfferVolumeRequest};
 use stack_api::{ErrorBody, ErrorCode, routes};
 use stack_faults::Backoff;
-use stack_identity::mesh::MeshError;
 use stack_impact::standby::{Group, groups};
 use stack_model::failover::PairingStage;
 use stack_model::node::{PROTOCOL_0_2, PROTOCOL_0_4};
 use stack_model::{Milliseconds, Node, NodeId};
+use stack_planner::names::node_name;
 use stack_planner::plan::volume_steps::{VolumeStep, steps};
 use stack_planner::volumes::moves::{Transfer, VolumeChange, VolumeMove, of_generation};
 use stack_planner::volumes::standby::{self, Promotion};
@@ -37,6 +37,9 @@ const ATTEMPTS: u32 = 6;
 /// The time in which a host reports how its mirror gets on with a new standby host.
 const PAIRING_TIME: Milliseconds = Milliseconds::from_seconds(5);
 
+/// How long the target of a move may be a suspect while the tasks are stopped.
+const MAX_SILENCE: Duration = Duration::from_secs(5);
+
 type Named = (String, VolumeStep);
 
 /// Runs the steps of all volumes, and cancels those that are no longer needed.
@@ -48,7 +51,7 @@ pub(super) struct Moves {
 impl Step for Moves {
     async fn pass(&mut self, control: &Control, state: Arc<State>) -> Pass {
         let desired = if state.controllers_support(PROTOCOL_0_2) { steps(&state) } else { Vec::new() };
-        self.jobs.reconcile(desired, |step| control.clone().make(step));
+        self.jobs.reconcile(desired, |step| control.clone().run_step(step));
         Ok(Next::on_change(None))
     }
 
@@ -58,6 +61,30 @@ impl Step for Moves {
 }
 
 impl Control {
+    /// The tasks are stopped for the last changes. They must not wait for a target that hangs until it counts as down.
+    async fn run_step(self, (name, step): Named) {
+        let VolumeStep::Copy(VolumeMove { transfer: Transfer::Remainder, to, generation, .. }) = step else {
+            return self.make((name, step)).await;
+        };
+        tokio::select! {
+            () = self.clone().make((name.clone(), step)) => return,
+            () = self.until_hanging(to) => {}
+        }
+        let reason = format!("{} does not respond", node_name(&self.inner.store.state(), to));
+        self.make((name, VolumeStep::Abandon { generation, reason })).await;
+    }
+
+    async fn until_hanging(&self, node: NodeId) {
+        let mut suspects = self.inner.suspects.subscribe();
+        // The sender lives as long as `self`.
+        while suspects.wait_for(|all| all.contains_key(&node)).await.is_ok() {
+            let is_heard = suspects.wait_for(|all| !all.contains_key(&node));
+            if tokio::time::timeout(MAX_SILENCE, is_heard).await.is_err() {
+                return;
+            }
+        }
+    }
+
     /// Retries a step until its result is committed.
     async fn make(self, (name, step): Named) {
         let mut failures = 0;
@@ -253,7 +280,7 @@ impl Control {
         let body = serde_json::to_vec(body).map_err(internal)?;
         let response =
             self.inner.store.mesh().stream((node.id, node.address), method, &path, headers, body.into()).await;
-        let response = response.map_err(|error: MeshError| upstream(&error))?;
+        let response = response.map_err(|error| ErrorBody::new(ErrorCode::Upstream, error.naming(node)))?;
         let status = response.status();
         let bytes = response.bytes().await.map_err(|error| upstream(&error))?;
         if status.is_success() {

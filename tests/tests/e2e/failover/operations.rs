@@ -402,3 +402,32 @@ fn a_cluster_that_is_restored_on_a_former_holder_continues_with_the_newer_replic
     assert!(text(&on(cluster, &former, &["status"])).contains("failed over"));
     site.cluster.down();
 }
+
+#[test]
+fn a_drill_ends_when_its_target_hangs_and_the_service_continues() {
+    // The target never counts as down.
+    let (site, service) = (Site::up(5, &["--set", "slow_node_timeout=10m"]), Service::file("orders", SYNC));
+    site.deploy(std::slice::from_ref(&service), |file| {
+        let orders = &mut file["services"]["orders"];
+        orders["deploy"]["placement"] = json!({"constraints": ["node.role == worker"]});
+        // It is ignored, so the stop takes its time.
+        (orders["stop_signal"], orders["stop_grace_period"]) = (json!("SIGWINCH"), json!("8s"));
+    });
+    let [holder, standby] = site.wait_until_armed(&service);
+    site.cluster.stack_ok(&["volume", "move", "shop_orders", "--to", &standby, "--detach"]);
+    site.cluster.wait("the stop", || {
+        let tasks = site.cluster.tasks("shop/orders");
+        if tasks.iter().any(|task| task["desired"] == "stopped") { Ok(()) } else { Err(tasks) }
+    });
+    let daemon = site.processes(&standby, &["stackd"]);
+    signal(&daemon, Signal::SIGSTOP);
+    site.cluster.wait("the end of the move", || {
+        let volume = site.volume(&service);
+        if volume["failed_move"].is_object() { Ok(()) } else { Err(volume) }
+    });
+    site.wait_for_commit(&service, |host| host == holder);
+    signal(&daemon, Signal::SIGCONT);
+    assert_eq!(site.wait_until_armed(&service), [holder, standby]);
+    assert_eq!(site.audit(&service, &[]), Ok(()));
+    site.cluster.down();
+}
