@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
-use stack_model::failover::{MIN_CONTROLLERS, Pairing, PairingStage};
+use stack_model::failover::{MIN_CONTROLLERS, Pairing};
 use stack_model::node::PROTOCOL_0_4;
 use stack_model::spec::{MountSource, ServiceSpec, VolumeSpec};
 use stack_model::{Availability, Node, NodeId, ServiceKey, Slot, StackSpec, Timestamp};
@@ -25,17 +25,15 @@ pub fn wants_lease(state: &State, group: &Group, standby: NodeId) -> bool {
         && [group.source, standby].into_iter().all(|node| state.supports(node, PROTOCOL_0_4))
 }
 
-/// The confirmed leases of all volumes of a group, and their standby host.
+/// The enforced leases of all volumes of a group, and their standby host.
 #[must_use]
 pub fn leases<'a>(state: &'a State, group: &'a Group) -> Option<(NodeId, BTreeMap<&'a String, &'a Pairing>)> {
     let standby = pairing::of(state, &group.name)?.terms.standby;
-    let is_confirmed = |pairing: &&Pairing| {
+    let is_enforced = |pairing: &&Pairing| {
         let terms = &pairing.terms;
-        pairing.stage != PairingStage::Offered
-            && terms.leased
-            && (terms.holder, terms.standby) == (group.source, standby)
+        pairing.is_fenced() && (terms.holder, terms.standby) == (group.source, standby)
     };
-    let leases = group.volumes.iter().map(|name| Some((name, pairing::of(state, name).filter(is_confirmed)?)));
+    let leases = group.volumes.iter().map(|name| Some((name, pairing::of(state, name).filter(is_enforced)?)));
     Some((standby, leases.collect::<Option<_>>()?))
 }
 
@@ -51,7 +49,7 @@ pub fn successor(state: &State, group: &Group, time: Timestamp) -> Result<NodeId
     if let Some(name) = group.volumes.iter().find(is_missing).filter(|name| standby::newest(state, name).is_some()) {
         return Err(format!("{} is up, but lacks {name}: run `stack volume promote`", node_name(state, group.source)));
     }
-    let Some((node, _)) = leases(state, group) else {
+    let Some((node, leases)) = leases(state, group) else {
         let is_offered = |name: &String| pairing::of(state, name).is_some_and(|pairing| !pairing.terms.mirrored);
         let reason = match group.volumes.iter().all(is_offered) {
             _ if state.controllers.len() < MIN_CONTROLLERS => TOO_FEW_CONTROLLERS,
@@ -67,6 +65,9 @@ pub fn successor(state: &State, group: &Group, time: Timestamp) -> Result<NodeId
     let host = node_name(state, node);
     if !state.is_up(node) {
         return Err(format!("its standby copy is on {host}, which is down"));
+    }
+    if let Some(silent) = leases.values().flat_map(|pairing| pairing.grantors()).find(|other| !state.is_up(*other)) {
+        return Err(format!("{}, which is down, may still renew the lease", node_name(state, silent)));
     }
     if state.nodes.get(&node).is_some_and(|node| node.availability != Availability::Active) {
         return Err(format!("its standby copy is on {host}, which accepts no tasks"));

@@ -1,7 +1,7 @@
 //! Pure. The leader's part in the pairings of volumes: it offers them, grants their leases, and promotes a copy whose lease has expired.
 //!
-//! A promotion needs three facts. The holder has confirmed the epoch, so it stops when its lease ends. The revocation is committed, so
-//! no leader grants again. And both grantors have waited out their last grant: this leader on its own clock, the standby host by its word.
+//! A promotion needs three facts. The holder has confirmed a lease, so it stops when that ends. The revocation is committed, so no
+//! leader grants again. And all grantors have waited out their last grant: this leader on its own clock, standby hosts by their word.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -43,10 +43,7 @@ type Targets<'a> = BTreeMap<&'a String, (&'a Group, Option<NodeId>)>;
 /// Whether a pairing would allow a failover of the volume's present copy.
 fn protects(state: &State, name: &str, pairing: &Pairing) -> bool {
     let holder = pairing.terms.holder;
-    pairing.stage != PairingStage::Offered
-        && pairing.terms.leased
-        && state.nodes.contains_key(&holder)
-        && standby::source(state, name) == Some(holder)
+    pairing.is_fenced() && state.nodes.contains_key(&holder) && standby::source(state, name) == Some(holder)
 }
 
 fn pair(name: &str, present: Option<&Pairing>, change: PairingChange) -> Command {
@@ -62,13 +59,18 @@ pub fn extend(state: &State, node: NodeId, name: &str, epoch: u64) -> Option<Com
 }
 
 /// The terms that a volume should have while its host is up.
-fn desired(state: &State, group: &Group, target: Option<NodeId>, name: &str) -> Option<Terms> {
+fn desired(state: &State, group: &Group, target: Option<NodeId>, name: &str, now: Timestamp) -> Option<Terms> {
     let mirrored = group.mirrored.contains(name);
-    let has_copy =
-        |node: &NodeId| standby::copies(state, name).any(|found| found.node == *node && found.name == group.name);
+    let copy_on =
+        |node: NodeId| standby::copies(state, name).find(|found| found.node == node && found.name == group.name);
     // The last round stays promotable until the new host has one.
     let present = pairing::of(state, name).map(|pairing| pairing.terms.standby).filter(|_| group.mirrored.is_empty());
-    let standby = target.into_iter().chain(present).find(|node| state.is_up(*node) && (mirrored || has_copy(node)))?;
+    // A host that is down may return in time for a failover. After that the lease would only make the writer depend on the quorum.
+    let may_return = |node: &NodeId| {
+        copy_on(*node).zip(group.spec.max_loss).is_some_and(|(copy, max_loss)| now.since(copy.taken_at) <= max_loss)
+    };
+    let is_usable = |node: &NodeId| state.is_up(*node) && (mirrored || copy_on(*node).is_some());
+    let standby = target.into_iter().chain(present).find(is_usable).or_else(|| present.filter(may_return))?;
     let (leased, address) = (wants_lease(state, group, standby), state.nodes.get(&standby)?.address);
     (leased || mirrored).then(|| Terms {
         holder: group.source,
@@ -141,7 +143,7 @@ impl Arbiter {
             .iter()
             .flat_map(|(group, target)| group.volumes.iter().map(move |name| (name, (group, *target))))
             .collect();
-        self.note_outdated(state, &paired, &grouped, now.monotonic);
+        self.note_outdated(state, &paired, &grouped, now);
         for (name, pairing) in &paired {
             self.expiry(pairing, now.monotonic);
             if state.is_up(pairing.terms.holder) && self.awaits_holder(state, name, pairing, now) {
@@ -174,15 +176,15 @@ impl Arbiter {
     }
 
     fn fail_over(&mut self, state: &State, group: &Group, now: Now) -> Decision {
-        let Some((standby, leases)) = leases(state, group).filter(|_| group.spec.auto_failover) else {
+        let Some((_, leases)) = leases(state, group).filter(|_| group.spec.auto_failover) else {
             return Decision::Wait(None);
         };
         let expiry = leases.values().map(|pairing| self.expiry(pairing, now.monotonic)).max().unwrap_or(now.monotonic);
         let remaining = expiry.since(now.monotonic);
         // A host whose daemon hangs is down only long after its containers froze. That time has no writes to lose.
-        let ungranted = leases.iter().map(|(name, pairing)| {
-            self.status(standby, name, pairing).map_or(Milliseconds(0), |status| status.ungranted_for)
-        });
+        let words = leases.iter().flat_map(|(name, one)| one.grantors().map(|node| self.status(node, name, one)));
+        let words: Vec<Option<&PairingStatus>> = words.collect();
+        let ungranted = words.iter().map(|status| status.map_or(Milliseconds(0), |status| status.ungranted_for));
         let fenced_for = ungranted.fold(now.monotonic.since(expiry), Milliseconds::min);
         let last_write = Timestamp((now.cluster + remaining).0.saturating_sub(fenced_for.0));
         // Without a promotion in sight, the standby host goes on granting.
@@ -190,16 +192,13 @@ impl Arbiter {
         if remaining > with_margin(LEASE) {
             return Decision::Wait(Some(Milliseconds(remaining.0 - with_margin(LEASE).0)));
         }
-        if let Some((name, pairing)) = leases.iter().find(|(_, pairing)| pairing.stage == PairingStage::Confirmed) {
+        if let Some((name, pairing)) = leases.iter().find(|(_, pairing)| pairing.stage != PairingStage::Revoked) {
             return Decision::Propose(Box::new(pair(name, Some(pairing), PairingChange::Revoke)));
         }
         if remaining.0 > 0 {
             return Decision::Wait(Some(remaining));
         }
-        if !leases
-            .iter()
-            .all(|(name, pairing)| self.status(node, name, pairing).is_some_and(|status| status.has_expired))
-        {
+        if !words.iter().all(|status| status.is_some_and(|status| status.has_expired)) {
             return Decision::Wait(None);
         }
         let epochs = leases.into_iter().map(|(name, pairing)| (name.clone(), pairing.epoch)).collect();
@@ -207,22 +206,16 @@ impl Arbiter {
         Decision::Propose(Box::new(Command::ChangeVolume { name: group.name.clone(), change }))
     }
 
-    fn note_outdated(
-        &mut self,
-        state: &State,
-        paired: &BTreeMap<&String, &Pairing>,
-        groups: &Targets<'_>,
-        now: Timestamp,
-    ) {
+    fn note_outdated(&mut self, state: &State, paired: &BTreeMap<&String, &Pairing>, groups: &Targets<'_>, now: Now) {
         let mut known = std::mem::take(&mut self.outdated);
         for (name, pairing) in paired.iter().filter(|(name, pairing)| protects(state, name, pairing)) {
             let terms = &pairing.terms;
             let is_outdated = groups.get(name).is_none_or(|(group, target)| {
-                state.is_up(terms.standby) && desired(state, group, *target, name).as_ref() != Some(terms)
+                state.is_up(terms.standby) && desired(state, group, *target, name, now.cluster).as_ref() != Some(terms)
             });
             if is_outdated && pairing.stage == PairingStage::Confirmed {
                 let since = known.remove(*name).filter(|(epoch, _)| *epoch == pairing.epoch);
-                self.outdated.insert((*name).clone(), since.unwrap_or((pairing.epoch, now)));
+                self.outdated.insert((*name).clone(), since.unwrap_or((pairing.epoch, now.monotonic)));
             }
         }
     }
@@ -262,7 +255,8 @@ impl Arbiter {
         if present.is_some_and(|pairing| self.awaits_holder(state, name, pairing, now)) {
             return None;
         }
-        let Some(terms) = desired(state, group, target, name).filter(|_| volume.promotion().is_none()) else {
+        let Some(terms) = desired(state, group, target, name, now.cluster).filter(|_| volume.promotion().is_none())
+        else {
             return present.map(|_| pair(name, present, PairingChange::End));
         };
         let offer = |terms| Some(pair(name, present, PairingChange::Offer(terms)));

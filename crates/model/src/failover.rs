@@ -49,7 +49,7 @@ pub struct Terms {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum PairingStage {
-    /// The holder may not know the terms yet, so nothing follows from them.
+    /// The holder may not know the terms yet, so only an earlier lease counts. See [`Pairing::former`].
     Offered,
     /// The holder keeps the terms until it learns of their end, also across a reboot.
     Confirmed,
@@ -69,13 +69,30 @@ pub struct Pairing {
     /// The revision at which the holder got an [`EXTENDED_LEASE`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub extension: Option<u64>,
+    /// The standby hosts of the epochs since the last confirmed one. The holder has the lease of one of those epochs, or of this one.
+    /// Empty for a mirror, whose replica is out of date in a new epoch, and once this epoch is confirmed.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub former: BTreeSet<NodeId>,
+}
+
+impl Pairing {
+    /// Whether the holder's containers surely stop when no grant is valid any more.
+    #[must_use]
+    pub fn is_fenced(&self) -> bool {
+        self.terms.leased && (self.stage != PairingStage::Offered || !self.former.is_empty())
+    }
+
+    /// The hosts that may have granted the holder's lease, beside the leader.
+    pub fn grantors(&self) -> impl Iterator<Item = NodeId> {
+        self.former.iter().copied().chain([self.terms.standby])
+    }
 }
 
 /// The part of an assignment about failover.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct Pairings {
-    /// By volume, those in which the host is the holder or the standby.
+    /// By volume, those in which the host is the holder or a grantor.
     pub volumes: BTreeMap<String, Pairing>,
     /// The volumes that continue on another host. Their fenced containers are killed instead of resumed.
     pub superseded: BTreeSet<String>,

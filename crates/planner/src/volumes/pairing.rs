@@ -42,14 +42,22 @@ pub fn of<'a>(state: &'a State, name: &str) -> Option<&'a Pairing> {
 pub(super) fn change(state: &mut State, name: &str, epoch: Option<u64>, change: PairingChange) -> bool {
     let (revision, since, before) = (state.revision, state.time, of(state, name).cloned());
     let with = |stage, extension| before.clone().map(|pairing| Pairing { stage, extension, ..pairing });
+    let is_fenced = before.as_ref().is_some_and(Pairing::is_fenced);
     let after = match (change, before.as_ref().map(|pairing| (pairing.stage, pairing.extension))) {
         _ if before.as_ref().map(|pairing| pairing.epoch) != epoch => return false,
         (PairingChange::Offer(terms), _) if standby::source(state, name) == Some(terms.holder) => {
-            Some(Pairing { epoch: revision, since, terms, stage: PairingStage::Offered, extension: None })
+            let inherits = terms.leased && !terms.mirrored;
+            let earlier = before.as_ref().filter(|one| inherits && one.is_fenced() && one.terms.holder == terms.holder);
+            let (extension, former) = earlier.map(|one| (one.extension, one.grantors().collect())).unwrap_or_default();
+            Some(Pairing { epoch: revision, since, terms, stage: PairingStage::Offered, extension, former })
         }
         (PairingChange::End, Some(_)) => None,
-        (PairingChange::Confirm, Some((PairingStage::Offered, extension))) => with(PairingStage::Confirmed, extension),
-        (PairingChange::Revoke, Some((PairingStage::Confirmed, extension))) => with(PairingStage::Revoked, extension),
+        (PairingChange::Confirm, Some((PairingStage::Offered, extension))) => {
+            with(PairingStage::Confirmed, extension).map(|pairing| Pairing { former: [].into(), ..pairing })
+        }
+        (PairingChange::Revoke, Some((stage, extension))) if stage != PairingStage::Revoked && is_fenced => {
+            with(PairingStage::Revoked, extension)
+        }
         (PairingChange::Extend, Some((stage, _))) if stage != PairingStage::Revoked => with(stage, Some(revision)),
         (PairingChange::EndExtension(ended), Some((stage, extension))) if extension == Some(ended) => with(stage, None),
         _ => return false,
@@ -102,7 +110,8 @@ pub fn assigned(state: &State, node: NodeId) -> Pairings {
         if !state.supports(node, PROTOCOL_0_4) {
             break;
         }
-        let pairing = of(state, name).filter(|one| [one.terms.holder, one.terms.standby].contains(&node));
+        let pairing =
+            of(state, name).filter(|one| one.terms.holder == node || one.grantors().any(|other| other == node));
         assigned.volumes.extend(pairing.map(|pairing| (name.clone(), pairing.clone())));
         if !volume.is_on(node) && inventory::reported(state, name, node).is_some() {
             assigned.superseded.insert(name.clone());

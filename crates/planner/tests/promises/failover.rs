@@ -273,6 +273,7 @@ fn a_pairing_ends_with_its_standby_host_only_if_the_holder_is_heard_afterwards()
             let before = pair.pairing();
             pair.run(200);
             if has_survived {
+                pair.run(max_loss.unwrap_or(0) * 1000);
                 pair.renew(pair.holder, PairingStatus::default());
                 assert_ne!(pairing::of(&pair.cluster.state, VOLUME), Some(&before));
                 continue;
@@ -540,4 +541,38 @@ fn a_renamed_service_whose_successor_cannot_start_follows_the_failover() {
     pair.let_standby_expire();
     pair.cluster.decide();
     assert_eq!(Vec::from_iter(pair.cluster.active("shop/db").iter().map(|task| task.node)), [node(pair.standby)]);
+}
+
+#[test]
+fn rounds_keep_their_lease_while_an_absent_standby_host_has_a_copy_within_max_loss() {
+    let mut pair = Pair::new(Some(300));
+    pair.cluster.set_readiness(pair.standby, Readiness::Down);
+    pair.run(11_000);
+    assert!(pair.renew(pair.holder, PairingStatus::default()));
+    pair.lose_holder();
+    pair.run(6000);
+    pair.cluster.set_readiness(pair.standby, Readiness::Ready);
+    pair.run(0);
+    pair.let_standby_expire();
+    assert!(pair.failover().is_some(), "{:?}", pair.obstacle());
+}
+
+#[test]
+fn a_new_standby_host_inherits_the_lease_and_waits_for_the_word_of_the_former_one() {
+    let mut pair = Pair::new(Some(300));
+    let former = pair.standby;
+    pair.standby = 6 - pair.holder - former;
+    pair.cluster.set_availability(former, Availability::Drain);
+    let copy = StandbyCopy { volumes: identities(), taken_at: Some(pair.cluster.now), ..StandbyCopy::default() };
+    pair.report(node(pair.standby), Inventory { standbys: [(VOLUME.to_owned(), copy)].into(), ..Inventory::default() });
+    pair.run(0);
+    assert_eq!((pair.pairing().stage, pair.pairing().terms.standby), (PairingStage::Offered, node(pair.standby)));
+    assert!(stack_impact::assignment(&pair.cluster.state, node(former)).pairings.volumes.contains_key(VOLUME));
+
+    pair.lose_holder();
+    pair.run(6000);
+    pair.let_standby_expire();
+    assert_eq!(pair.failover(), None);
+    pair.renew(former, PairingStatus { has_expired: true, ..PairingStatus::default() });
+    assert_eq!(pair.failover().map(|failover| failover.to), Some(format!("node-{}", pair.standby)));
 }

@@ -1,4 +1,4 @@
-//! Leases among hosts whose clocks drift, with late and lost messages, partitions, restarts, reboots and new leaders.
+//! Leases among hosts whose clocks drift, with late and lost messages, partitions, restarts, reboots, drains and new leaders.
 //!
 //! The state, the leader's [`Arbiter`] and each host's [`Leases`] are the real ones. A container is the deadline that its shim has.
 #![expect(clippy::expect_used, reason = "part of the tests")]
@@ -13,7 +13,7 @@ use stack_leader::{Decision, Now};
 use stack_model::failover::{EXTENDED_LEASE, LEASE, Pairing, PairingStatus, Pairings};
 use stack_model::inventory::{Inventory, StandbyCopy, VolumeIdentity};
 use stack_model::spec::{Mount, MountSource, StandbySpec, VolumeSpec};
-use stack_model::{Milliseconds, NodeId, Readiness, Report, Timestamp};
+use stack_model::{Availability, Milliseconds, NodeId, Readiness, Report, Timestamp};
 use stack_planner::Command;
 use stack_planner::state::ControllerMember;
 use stack_planner::volumes::moves::VolumeChange;
@@ -182,6 +182,10 @@ impl World {
         let (victim, longest) =
             (pick(&mut self.dice, &[holder, holder, standby, other]), if self.chance(8) { 90_000 } else { 12_000 });
         let until = self.now + self.dice.below(longest);
+        // The copy changes its host, and with it the grantor.
+        if self.chance(3) {
+            self.drain(standby);
+        }
         match self.dice.below(8) {
             0 | 1 => self.cuts.extend((0..=HOSTS).flat_map(|peer| [((victim, peer), until), ((peer, victim), until)])),
             2 | 3 => self.cuts.extend([((victim, 0), until), ((0, victim), until)]),
@@ -197,6 +201,16 @@ impl World {
                 let host = self.host(victim);
                 (host.away_until, host.life, host.generation) = (until, host.life + 1, 0);
                 host.leases = Leases::new(node(victim), host.stored.clone(), until * rate / 1000);
+            }
+        }
+    }
+
+    /// Activates all other hosts. Host 0 is none.
+    fn drain(&mut self, drained: u64) {
+        for number in 1..=HOSTS {
+            let availability = if number == drained { Availability::Drain } else { Availability::Active };
+            if self.cluster.state.nodes[&node(number)].availability != availability {
+                self.cluster.set_availability(number, availability);
             }
         }
     }
@@ -376,6 +390,8 @@ impl World {
             self.cluster.pass(TICK);
             if self.now < FAULTY && self.chance(70) {
                 self.inject_fault();
+            } else if self.now == FAULTY {
+                self.drain(0);
             }
             let now = self.now;
             Vec::from_iter(self.messages.extract_if(.., |(due, _)| *due <= now))
