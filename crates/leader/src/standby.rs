@@ -8,7 +8,7 @@ use stack_model::inventory::{StandbyCopy, VolumeIdentity};
 use stack_model::{Milliseconds, NodeId, Timestamp};
 use stack_planner::State;
 use stack_planner::volumes::standby::{copies, is_of_record, source};
-use stack_planner::volumes::{inventory, pairing, reconciliation};
+use stack_planner::volumes::{CopyState, KeptReason, inventory, pairing, reconciliation};
 
 /// Each attempt may send the whole volume and pause its services.
 const FULL_DISK_RETRY: Milliseconds = Milliseconds::from_seconds(600);
@@ -71,8 +71,14 @@ fn is_available(state: &State, name: &str) -> bool {
 
 /// Whether the host of the volume that was copied is down. Replicas may have continued on another, empty one.
 fn is_original_lost(state: &State, name: &str, copied: &VolumeIdentity) -> bool {
+    let superseded = CopyState::Kept(KeptReason::Superseded);
+    // A copy from after a promotion is one of the successor.
+    let is_ancestor = |node| {
+        let mut marked = state.volumes.get(name).into_iter().flat_map(|volume| volume.marked(&superseded));
+        marked.any(|(other, generation)| other == node && generation < copied.generation)
+    };
     inventory::copies(state, name)
-        .any(|(node, copy)| !state.is_up(node) && !copy.outdated && copy.identity.id == copied.id)
+        .any(|(node, copy)| !state.is_up(node) && !copy.outdated && copy.identity.id == copied.id && !is_ancestor(node))
 }
 
 /// Each group with the host that gets its copy. A mirrored group moves by way of its replicas, so their host is the target of its move.

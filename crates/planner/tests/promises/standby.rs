@@ -179,6 +179,24 @@ fn a_copy_leaves_its_host_after_the_next_one_is_complete() {
 }
 
 #[test]
+fn a_copy_from_after_a_promotion_is_deleted_although_the_former_host_is_down() {
+    let (mut cluster, home, standby) = protected();
+    let third = node(6 - home - standby);
+    cluster.set_readiness(home, Readiness::Down);
+    cluster.settle_over_time();
+    let generation = cluster.must(change(VolumeChange::Promote { node: node(standby) })).revision;
+    cluster.must(change(VolumeChange::Promoted { generation }));
+    let volumes = identities("first", generation);
+    report(&mut cluster, node(standby), Inventory { volumes: volumes.clone(), ..Inventory::default() });
+    deploy(&mut cluster, false);
+    report_copy(&mut cluster, third);
+    assert_eq!(released(&cluster), [(third, true)], "it may have writes that the promoted copy lacks");
+    let copy = StandbyCopy { volumes, taken_at: Some(cluster.state.time), ..StandbyCopy::default() };
+    report(&mut cluster, third, Inventory { standbys: [(VOLUMES[0].to_owned(), copy)].into(), ..Inventory::default() });
+    assert_eq!(released(&cluster), [(third, false)]);
+}
+
+#[test]
 fn node_removal_accounts_for_unrecorded_volumes() {
     let (mut cluster, home, _) = protected();
     cluster.state.volumes.clear();
