@@ -62,6 +62,7 @@ pub(crate) const fn code_of(error: &VolumeError) -> ErrorCode {
         | VolumeError::Kept { .. }
         | VolumeError::Exists { .. }
         | VolumeError::NoLease { .. }
+        | VolumeError::Superseded { .. }
         | VolumeError::NotMounted { .. }
         | VolumeError::Busy { .. } => ErrorCode::Conflict,
         VolumeError::Name { .. } | VolumeError::Options { .. } => ErrorCode::BadRequest,

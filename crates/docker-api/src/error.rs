@@ -451,6 +451,7 @@ impl ApiError {
                 VolumeError::Options { .. } => StatusCode::BAD_REQUEST,
                 VolumeError::Busy { .. }
                 | VolumeError::NoLease { .. }
+                | VolumeError::Superseded { .. }
                 | VolumeError::NotMounted { .. }
                 | VolumeError::Kept { .. }
                 | VolumeError::InUse { .. }

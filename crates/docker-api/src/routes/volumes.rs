@@ -141,6 +141,10 @@ pub async fn prune(
             if users.contains_key(&volume.name) || !(all || anonymous) || !has_labels(&filters, &volume) {
                 continue;
             }
+            // It may be the last copy of some writes. Only `stack volume prune` knows whether its successor works.
+            if volume.set_aside_from().is_some() {
+                continue;
+            }
             let size = daemon.engine.volumes().size_bytes(&volume.name).unwrap_or(0);
             match daemon.engine.remove_volume_for_user(&volume.name, false) {
                 Ok(()) => {

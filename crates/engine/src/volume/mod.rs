@@ -117,6 +117,15 @@ impl Volume {
         self.sent_rounds.unwrap_or((self.generation, 0))
     }
 
+    /// For data that a promotion, a restore or the end of a standby copy has set aside: the name of its volume, and the reason.
+    #[must_use]
+    pub fn set_aside_from(&self) -> Option<(&str, &str)> {
+        let (original, suffix) = self.name.rsplit_once('.')?;
+        let (reason, time) = suffix.split_once('-')?;
+        (["replaced", "superseded", "standby"].contains(&reason) && time.parse::<u64>().is_ok())
+            .then_some((original, reason))
+    }
+
     /// Writes the record into a new directory, with the last-use time.
     fn write(&self, directory: &Path, used_at: SystemTime) -> io::Result<()> {
         let mut file = fs::File::create_new(directory.join(RECORD))?;
@@ -161,6 +170,11 @@ pub enum VolumeError {
     NoLease { name: String },
     #[error("the image of volume `{name}` is not mounted yet: `stack volume ls` shows why")]
     NotMounted { name: String },
+    #[error(
+        "volume `{name}` continues on another host, and its former data is in volume `{aside}`: create the container again, on that \
+         host or with that volume"
+    )]
+    Superseded { name: String, aside: String },
     #[error("could not {what} volume `{name}`")]
     Disk {
         /// The failed operation: `make`, `read` or `remove`.
@@ -348,6 +362,13 @@ impl Volumes {
             Err(error) => return Err(error),
         }
         self.make(name, labels, options, None).map(|_| ())
+    }
+
+    /// A container that has run with a volume must not continue with a new, empty one after a promotion.
+    pub(crate) fn check_not_superseded(&self, name: &str) -> Result<(), VolumeError> {
+        let Err(VolumeError::Missing { name }) = self.inspect(name) else { return Ok(()) };
+        let aside = self.list().into_iter().rfind(|volume| volume.set_aside_from() == Some((&name, "superseded")));
+        aside.map_or(Ok(()), |aside| Err(VolumeError::Superseded { name, aside: aside.name }))
     }
 
     /// Mounts a volume's backing storage, if it has any, for a starting container.

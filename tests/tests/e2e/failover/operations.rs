@@ -310,6 +310,35 @@ fn a_holder_that_boots_before_its_cluster_stays_usable_and_continues() {
 }
 
 #[test]
+fn a_docker_client_on_a_former_holder_neither_gets_an_empty_volume_nor_prunes_the_superseded_one() {
+    stack_testenv::require(&["docker"]);
+    let (site, service) = (Site::up(3, &[]), Service::file("orders", SYNC));
+    site.deploy(std::slice::from_ref(&service), |_| ());
+    let [holder, standby] = site.wait_until_armed(&service);
+    let on_holder = |words: &[&str]| docker(&site.cluster, &holder, words);
+    let image = site.cluster.tasks("shop/orders")[0]["image"].as_str().unwrap().to_owned();
+    let ran = on_holder(&["run", "--name", "side", "-v", "shop_orders:/data", &image, "true"]);
+    assert!(ran.status.success(), "{}", text(&ran));
+    site.cluster.dev(&["kill", &holder]);
+    site.wait_for_commit(&service, |host| host == standby);
+    site.cluster.dev(&["restart", &holder]);
+    let volumes = || String::from_utf8_lossy(&on_holder(&["volume", "ls", "-q"]).stdout).into_owned();
+    let before = site.cluster.wait("the superseded data", || {
+        Some(volumes()).filter(|names| names.contains("shop_orders.superseded-")).ok_or(())
+    });
+
+    for words in [&["start", "side"][..], &["cp", "side:/data", "-"]] {
+        let output = on_holder(words);
+        assert!(!output.status.success() && text(&output).contains("continues on another host"), "{}", text(&output));
+    }
+    assert!(on_holder(&["volume", "prune", "-af"]).status.success());
+    let of_orders = |names: &str| names.matches("shop_orders").count();
+    assert_eq!((of_orders(&before), of_orders(&volumes())), (1, 1));
+    assert!(volumes().contains("shop_orders.superseded-"));
+    site.cluster.down();
+}
+
+#[test]
 fn a_failed_conversion_leaves_the_rounds_which_also_outlast_a_dead_daemon() {
     let site = Site::up(5, &["--set", "slow_node_timeout=30s"]);
     let rounds = Service::file("rows", r#"{"failover": "auto", "max_loss": "25s", "every": "1s"}"#);
