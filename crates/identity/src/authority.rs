@@ -130,7 +130,7 @@ impl CertificateAuthority {
     }
 
     fn generate(params: &CertificateParams, cluster_id: &str) -> Result<(Self, Zeroizing<String>), IssueError> {
-        let key = KeyPair::generate().map_err(IssueError::Sign)?;
+        let key = generate_key()?;
         let certificate = params.self_signed(&key).map_err(IssueError::Sign)?;
         let key_pem = Zeroizing::new(key.serialize_pem());
         Ok((Self::load(&certificate.pem(), &key_pem, cluster_id)?, key_pem))
@@ -227,9 +227,14 @@ pub fn request_for(key: &str) -> Result<String, IssueError> {
     request.pem().map_err(IssueError::Sign)
 }
 
+/// The default of rcgen is P-384, whose handshakes cost several times the CPU. Busy hosts then fail to reconnect.
+fn generate_key() -> Result<KeyPair, IssueError> {
+    KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map_err(IssueError::Sign)
+}
+
 /// Generates a key and a signing request for it, both PEM.
 pub fn new_key() -> Result<(Zeroizing<String>, String), IssueError> {
-    let key = KeyPair::generate().map_err(IssueError::Sign)?;
+    let key = generate_key()?;
     let request = CertificateParams::default().serialize_request(&key).map_err(IssueError::Sign)?;
     let request = request.pem().map_err(IssueError::Sign)?;
     Ok((Zeroizing::new(key.serialize_pem()), request))
