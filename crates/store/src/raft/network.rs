@@ -51,10 +51,6 @@ pub const LEFT_BEHIND: &str = "the cluster was recovered without this host's con
 /// The timeout for a member to make entries durable.
 const ENTRIES_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A request continues this long after its caller has given up. Its cancellation would also cancel its TLS handshake, and busy hosts
-/// would spend their CPU on handshakes that never finish within a heartbeat interval.
-const CONNECT_TIME: Duration = Duration::from_secs(2);
-
 const GREET_TIMEOUT: Duration = Duration::from_secs(3);
 /// A virtual machine may itself wait for a CPU, so one slow handshake proves little.
 const HANDSHAKES: usize = 3;
@@ -223,15 +219,8 @@ impl Connection {
         let node = self.member.node;
         headers.extend(self.network.greeter.greeting());
         headers.insert(TARGET_HEADER, self.target.into());
-        let (mesh, path, deadline) = (self.network.mesh.clone(), path.to_owned(), timeout.max(CONNECT_TIME));
-        let send =
-            async move { mesh.send_at_once((node, address), http::Method::POST, &path, headers, body, deadline).await };
-        let response = if timeout < CONNECT_TIME {
-            let sent = tokio::time::timeout(timeout, stack_spawn::spawn(send)).await;
-            sent.ok().and_then(Result::ok).ok_or(MeshError::Timeout { node, address, timeout })??
-        } else {
-            send.await?
-        };
+        let target = (node, address);
+        let response = self.network.mesh.send_at_once(target, http::Method::POST, path, headers, body, timeout).await?;
         let status = response.status();
         self.network.greeter.greeted(node, response.headers());
         let bytes = response.bytes().await.map_err(|error| {
