@@ -227,7 +227,7 @@ pub fn request_for(key: &str) -> Result<String, IssueError> {
     request.pem().map_err(IssueError::Sign)
 }
 
-/// The default of rcgen is P-384, whose handshakes cost several times the CPU. Busy hosts then fail to reconnect.
+/// The default of rcgen is P-384, whose handshakes cost several times the CPU.
 fn generate_key() -> Result<KeyPair, IssueError> {
     KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map_err(IssueError::Sign)
 }
