@@ -67,7 +67,7 @@ pub fn inspect(pem: &Content) -> Option<(Vec<String>, Timestamp)> {
 
 /// The certificate and key that answer a TLS-ALPN-01 challenge.
 pub fn for_challenge(host: &str, key_authorization: &str) -> Result<Content, CertificateError> {
-    let (mut params, key) = (CertificateParams::new([host.to_owned()])?, KeyPair::generate()?);
+    let (mut params, key) = (CertificateParams::new([host.to_owned()])?, generate_key()?);
     let digest = ring::digest::digest(&ring::digest::SHA256, key_authorization.as_bytes());
     params.custom_extensions = vec![rcgen::CustomExtension::new_acme_identifier(digest.as_ref())];
     Ok(Content((params.self_signed(&key)?.pem() + &key.serialize_pem()).into_bytes()))
@@ -93,9 +93,14 @@ pub fn check(pem: &Content, host: &str) -> Result<(), CertificateError> {
     Ok(())
 }
 
+/// The default of rcgen is P-384, with which each handshake of the proxy would cost several times the CPU.
+fn generate_key() -> Result<KeyPair, rcgen::Error> {
+    KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
+}
+
 /// A new P-256 key.
 pub fn new_key() -> Result<Content, CertificateError> {
-    Ok(Content(KeyPair::generate()?.serialize_pem().into_bytes()))
+    Ok(Content(generate_key()?.serialize_pem().into_bytes()))
 }
 
 fn key_pair(pem: &Content) -> Result<KeyPair, CertificateError> {
@@ -133,7 +138,7 @@ pub fn new_ca(cluster: &str, now: Timestamp) -> Result<Content, CertificateError
     let mut params = params(Vec::new(), format!("stack ingress CA {cluster}"), now, CA_LIFETIME)?;
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-    let key = KeyPair::generate()?;
+    let key = generate_key()?;
     Ok(Content((params.self_signed(&key)?.pem() + &key.serialize_pem()).into_bytes()))
 }
 
@@ -152,13 +157,18 @@ pub fn issue(ca: &Content, host: &str, now: Timestamp) -> Result<Content, Certif
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
     params.use_authority_key_identifier_extension = true;
-    let key = KeyPair::generate()?;
+    let key = generate_key()?;
     Ok(Content((params.signed_by(&key, &issuer)?.pem() + &key.serialize_pem()).into_bytes()))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn new_keys_are_p256() {
+        assert_eq!(key_pair(&new_key().unwrap()).unwrap().algorithm(), &rcgen::PKCS_ECDSA_P256_SHA256);
+    }
 
     #[test]
     fn a_certificate_must_have_its_key_and_cover_the_host() {

@@ -239,3 +239,14 @@ pub fn new_key() -> Result<(Zeroizing<String>, String), IssueError> {
     let request = request.pem().map_err(IssueError::Sign)?;
     Ok((Zeroizing::new(key.serialize_pem()), request))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn new_keys_are_p256() {
+        let (key, _) = new_key().unwrap();
+        assert_eq!(KeyPair::from_pem(&key).unwrap().algorithm(), &rcgen::PKCS_ECDSA_P256_SHA256);
+    }
+}

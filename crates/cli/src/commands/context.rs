@@ -96,7 +96,7 @@ pub(super) async fn certified_context<B: Serialize + Sync>(
     values: &[&str],
     body: impl FnOnce(String) -> B,
 ) -> Result<Context, Failure> {
-    let key = rcgen::KeyPair::generate().map_err(key_failure)?;
+    let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map_err(key_failure)?;
     let request = body(signing_request(&key)?);
     let response: CertificateResponse = client.call(route, values, None::<&()>, Some(&request), QUICK).await?;
     Ok(Context::Remote {
