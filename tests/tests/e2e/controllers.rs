@@ -211,19 +211,20 @@ fn controller_with_a_new_address_still_counts_toward_the_quorum() {
     cluster.down();
 }
 
-/// A distant path without netem. Returns its port. Its threads end with the test.
-fn delaying_proxy(target: std::net::SocketAddr) -> u16 {
+/// A distant path without netem. Returns its port. Its threads end with the test. The delays, in ms, take turns.
+fn delaying_proxy(target: std::net::SocketAddr, delays: &'static [u64]) -> u16 {
     use std::io::{Read as _, Write as _};
     use std::net::{Shutdown, TcpListener, TcpStream};
     use std::time::{Duration, Instant};
 
-    let copy = |mut from: TcpStream, mut to: TcpStream| {
+    let copy = move |mut from: TcpStream, mut to: TcpStream| {
         let (sender, chunks) = std::sync::mpsc::channel();
         to.set_nodelay(true).expect("TCP");
         std::thread::spawn(move || {
             let mut buffer = vec![0; 1 << 16];
-            while let Ok(length @ 1..) = from.read(&mut buffer) {
-                let _ = sender.send((Instant::now() + Duration::from_millis(160), buffer[..length].to_vec()));
+            for delay in delays.iter().cycle() {
+                let Ok(length @ 1..) = from.read(&mut buffer) else { break };
+                let _ = sender.send((Instant::now() + Duration::from_millis(*delay), buffer[..length].to_vec()));
             }
         });
         std::thread::spawn(move || {
@@ -247,14 +248,46 @@ fn delaying_proxy(target: std::net::SocketAddr) -> u16 {
     port
 }
 
+/// Applies to new connections.
+fn delay_from_node1(cluster: &NamespacedCluster, host: &str, delays: &'static [u64]) {
+    let (far, gateway) = (cluster.host(host).address, crate::failures::gateway(cluster));
+    let rule =
+        format!("ip daddr {far} tcp dport 4600 dnat to {gateway}:{}", delaying_proxy((far, 4600).into(), delays));
+    let rules = format!("table ip far {{ chain out {{ type nat hook output priority -100; {rule}; }}; }}");
+    crate::networks::on_host(cluster, "node1", &["nft", &rules]).expect("a detour");
+}
+
+#[test]
+fn a_leader_keeps_its_quorum_if_each_heartbeat_is_answered_late() {
+    let cluster = failover_cluster(3, 1, &[]);
+    for host in ["node2", "node3"] {
+        // Unsteady like the wait for a CPU, so the controllers do not count as distant.
+        delay_from_node1(&cluster, host, &[40, 110, 75, 40, 140]);
+        cluster.stack_ok(&["node", "promote", host]);
+    }
+    let voters = || {
+        let output = cluster.stack(&["cluster", "info", "--format", "json"]);
+        let info: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
+        let voters = info["controllers"].as_array().into_iter().flatten().filter(|one| one["voter"] == true).count();
+        // A stale read warns.
+        if voters == 3 && output.stderr.is_empty() { Ok(()) } else { Err(text(&output)) }
+    };
+    // Only heartbeats renew the leader's lease once the last write is older than that.
+    let mut since = None;
+    cluster.wait("three seconds of linearizable reads", || {
+        let asked = std::time::Instant::now();
+        voters().inspect_err(|_| since = None)?;
+        let span = asked - *since.get_or_insert(asked);
+        if span.as_secs() >= 3 { Ok(()) } else { Err(format!("{span:?}")) }
+    });
+    cluster.down();
+}
+
 #[test]
 fn no_command_fails_while_a_controller_restarts_with_longer_timeouts() {
     // The second controller has no vote, so it neither leads nor is needed for a write.
     let cluster = failover_cluster(2, 1, &[]);
-    let (far, gateway) = (cluster.host("node2").address, crate::failures::gateway(&cluster));
-    let rule = format!("ip daddr {far} tcp dport 4600 dnat to {gateway}:{}", delaying_proxy((far, 4600).into()));
-    let rules = format!("table ip far {{ chain out {{ type nat hook output priority -100; {rule}; }}; }}");
-    crate::networks::on_host(&cluster, "node1", &["nft", &rules]).expect("a detour");
+    delay_from_node1(&cluster, "node2", &[160]);
     cluster.stack_ok(&["node", "promote", "node2"]);
     cluster.wait("a second controller", || {
         let output = crate::commands::on(&cluster, "node2", &["node", "ls"]);

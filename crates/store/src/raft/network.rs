@@ -50,6 +50,9 @@ pub const LEFT_BEHIND: &str = "the cluster was recovered without this host's con
 
 /// The timeout for a member to make entries durable.
 const ENTRIES_TIMEOUT: Duration = Duration::from_secs(1);
+/// The timeout of a heartbeat, in heartbeat intervals. The late response of a busy member still renews the leader's lease. But the next
+/// heartbeat waits for it, and must arrive before the member starts an election.
+const HEARTBEAT_INTERVALS: u32 = 3;
 
 const GREET_TIMEOUT: Duration = Duration::from_secs(3);
 /// A virtual machine may itself wait for a CPU, so one slow handshake proves little.
@@ -331,9 +334,9 @@ impl RaftNetworkV2<Types> for Connection {
     ) -> Result<AppendResult<Types>, RPCError<Types>> {
         let (body, cut) =
             super::wire::encode(&request).map_err(|error| RPCError::Network(NetworkError::new(&error)))?;
-        // A late heartbeat is useless, but entries get more time: the receiver's disk may be briefly slow, and
-        // resending would only make it slower.
-        let timeout = if request.entries.is_empty() { option.soft_ttl() } else { ENTRIES_TIMEOUT };
+        // Entries get more time: the receiver's disk may be briefly slow, and resending would only make it slower.
+        let timeout =
+            if request.entries.is_empty() { option.hard_ttl() * HEARTBEAT_INTERVALS } else { ENTRIES_TIMEOUT };
         let bytes = self.post(RPCTypes::AppendEntries, APPEND, http::HeaderMap::new(), body.into(), timeout).await?;
         let response: AppendResponse =
             serde_json::from_slice(&bytes).map_err(|error| RPCError::Network(NetworkError::new(&error)))?;
