@@ -53,6 +53,9 @@ const ENTRIES_TIMEOUT: Duration = Duration::from_secs(1);
 /// The timeout of a heartbeat, in heartbeat intervals. The late response of a busy member still renews the leader's lease. But the next
 /// heartbeat waits for it, and must arrive before the member starts an election.
 const HEARTBEAT_INTERVALS: u32 = 3;
+/// A request continues this long even if its caller gives up earlier. All requests wait for the connection that the first one opens, so
+/// the cancellation of each heartbeat would end every TLS handshake with a distant member.
+const CONNECT_TIME: Duration = Duration::from_secs(2);
 
 const GREET_TIMEOUT: Duration = Duration::from_secs(3);
 /// A virtual machine may itself wait for a CPU, so one slow handshake proves little.
@@ -222,8 +225,15 @@ impl Connection {
         let node = self.member.node;
         headers.extend(self.network.greeter.greeting());
         headers.insert(TARGET_HEADER, self.target.into());
-        let target = (node, address);
-        let response = self.network.mesh.send_at_once(target, http::Method::POST, path, headers, body, timeout).await?;
+        let (mesh, path, deadline) = (self.network.mesh.clone(), path.to_owned(), timeout.max(CONNECT_TIME));
+        let send =
+            async move { mesh.send_at_once((node, address), http::Method::POST, &path, headers, body, deadline).await };
+        let response = if timeout < CONNECT_TIME {
+            let sent = tokio::time::timeout(timeout, stack_spawn::spawn(send)).await;
+            sent.ok().and_then(Result::ok).ok_or(MeshError::Timeout { node, address, timeout })??
+        } else {
+            send.await?
+        };
         let status = response.status();
         self.network.greeter.greeted(node, response.headers());
         let bytes = response.bytes().await.map_err(|error| {
