@@ -181,6 +181,8 @@ fn a_die_event_announces_a_restart() {
         run("run -d --name manual made:1 sleep 600").await;
         run("restart -t 0 manual").await;
         run("stop -t 0 manual").await;
+        // The client rounds `--until` down to a second.
+        crate::clients::served::until("its second exit", async || exits("manual").await.len() == 2).await;
         assert_eq!(exits("manual").await, [true, false]);
     });
 }
