@@ -344,7 +344,7 @@ impl RaftNetworkV2<Types> for Connection {
     ) -> Result<AppendResult<Types>, RPCError<Types>> {
         let (body, cut) =
             super::wire::encode(&request).map_err(|error| RPCError::Network(NetworkError::new(&error)))?;
-        // Entries get more time: the receiver's disk may be briefly slow, and resending would only make it slower.
+        // Entries have their own timeout: the receiver's disk may be briefly slow, and resending would only make it slower.
         let timeout =
             if request.entries.is_empty() { option.hard_ttl() * HEARTBEAT_INTERVALS } else { ENTRIES_TIMEOUT };
         let bytes = self.post(RPCTypes::AppendEntries, APPEND, http::HeaderMap::new(), body.into(), timeout).await?;
