@@ -16,7 +16,8 @@ pub struct Switch(Arc<RwLock<Router>>);
 impl Switch {
     /// Replaces the routes.
     pub fn set(&self, router: Router) {
-        *self.0.write() = router;
+        // Without `with_state`, each request would build the middleware of its route.
+        *self.0.write() = router.with_state(());
     }
 
     /// A router that dispatches each request to the current routes.

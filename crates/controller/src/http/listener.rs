@@ -6,8 +6,9 @@ use std::os::fd::AsFd as _;
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::Router;
+use axum::http::Request;
 use axum::response::Response;
-use axum::{Extension, Router};
 use futures::future::BoxFuture;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto;
@@ -42,8 +43,9 @@ const MAX_STREAMS: u32 = 1024;
 /// The grace period for open connections when the listener shuts down.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(2);
 
-fn finished(router: Router, peer: Peer) -> Router {
-    router.layer(axum::middleware::from_fn(guard::follow)).layer(Extension(peer))
+/// Once for a listener, because a layer copies every route. Without `with_state`, each request would build its middleware.
+fn finished(router: Router) -> Router {
+    router.layer(axum::middleware::from_fn(guard::follow)).with_state(())
 }
 
 /// Returns once the CA of a connection's certificate has another status, so that the peer connects again and is judged anew.
@@ -61,10 +63,18 @@ async fn trust_changed(
     std::future::pending().await
 }
 
-/// Serves one connection. `known` is true if the peer has a certificate or uses the local socket; the streams of such a
-/// connection do not block each other.
-async fn serve_connection<I>(stream: I, router: Router, known: bool, stop: CancellationToken)
-where
+const fn is_stranger(peer: &Peer) -> bool {
+    matches!(peer, Peer::Anonymous | Peer::Ended(_))
+}
+
+/// Serves one connection. Its streams do not block each other, unless the peer is a stranger.
+async fn serve_connection<I>(
+    stream: I,
+    router: Router,
+    peer: Peer,
+    connection: Option<Connection>,
+    stop: CancellationToken,
+) where
     I: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     let mut builder = auto::Builder::new(TokioExecutor::new());
@@ -74,7 +84,9 @@ where
         .keep_alive_interval(Some(Duration::from_secs(5)))
         .keep_alive_timeout(Duration::from_secs(10))
         .max_concurrent_streams(MAX_STREAMS);
-    if known {
+    if is_stranger(&peer) {
+        builder.http2().adaptive_window(true);
+    } else {
         builder
             .http2()
             .initial_stream_window_size(STREAM_WINDOW)
@@ -82,12 +94,16 @@ where
             // Raft cancels each request that times out. With the default of 20, a host that stalls for two seconds
             // would treat its leader as a rapid reset attack and close the connection.
             .max_pending_accept_reset_streams(MAX_STREAMS as usize);
-    } else {
-        builder.http2().adaptive_window(true);
     }
-    let service = MapResponse::new(MapRequest::new(router, relay::give_path), |response: Response| {
-        response.map(WithoutEmptyChunks)
-    });
+    let prepare = move |mut request: Request<_>| {
+        request.extensions_mut().insert(peer.clone());
+        if let Some(connection) = &connection {
+            request.extensions_mut().insert(connection.clone());
+        }
+        relay::give_path(request)
+    };
+    let service =
+        MapResponse::new(MapRequest::new(router, prepare), |response: Response| response.map(WithoutEmptyChunks));
     let connection = builder.serve_connection_with_upgrades(TokioIo::new(stream), TowerToHyperService::new(service));
     tokio::pin!(connection);
     let result = tokio::select! {
@@ -134,7 +150,7 @@ pub async fn serve_tls_and_links(
     let mut config = credentials.server_config()?;
     config.alpn_protocols.extend(links.as_ref().map(|_| link::PROTOCOL.to_vec()));
     let acceptor = TlsAcceptor::from(Arc::new(config));
-    let connections = TaskTracker::new();
+    let (router, connections) = (finished(router), TaskTracker::new());
     let (handshakes, strangers) = (Arc::new(Semaphore::new(MAX_HANDSHAKES)), Arc::new(Semaphore::new(MAX_ANONYMOUS)));
     while let Some((stream, address)) = accept(&stop, || listener.accept()).await {
         let Ok(handshake) = Arc::clone(&handshakes).try_acquire_owned() else {
@@ -161,7 +177,6 @@ pub async fn serve_tls_and_links(
                 }
                 return;
             }
-            let is_stranger = matches!(peer, Peer::Anonymous | Peer::Ended(_));
             let (authenticated, close) = (CancellationToken::new(), stop.child_token());
             let socket = peer.node().and_then(|_| stream.get_ref().0.as_fd().try_clone_to_owned().ok()).map(Arc::new);
             let connection = Connection {
@@ -171,7 +186,7 @@ pub async fn serve_tls_and_links(
                 trust: trust.clone(),
                 authenticated: authenticated.clone(),
             };
-            let Ok(permit) = is_stranger.then(|| strangers.try_acquire()).transpose() else {
+            let Ok(permit) = is_stranger(&peer).then(|| strangers.try_acquire()).transpose() else {
                 return tracing::warn!(%address, "refused: too many peers without a valid certificate are connected");
             };
             let limit = async {
@@ -185,9 +200,8 @@ pub async fn serve_tls_and_links(
                 close.cancel();
                 std::future::pending().await
             };
-            let router = finished(router, peer).layer(Extension(connection));
             tokio::select! {
-                () = serve_connection(stream, router, !is_stranger, close.clone()) => {}
+                () = serve_connection(stream, router, peer, Some(connection), close.clone()) => {}
                 () = limit => {}
             }
         });
@@ -201,10 +215,9 @@ pub async fn serve_tls_and_links(
 
 /// Serves a router on a local socket until stopped. Any process that can open the socket is trusted.
 pub async fn serve_local(listener: UnixListener, router: Router, stop: CancellationToken) {
-    let connections = TaskTracker::new();
+    let (router, connections) = (finished(router), TaskTracker::new());
     while let Some((stream, _address)) = accept(&stop, || listener.accept()).await {
-        let router = finished(router.clone(), Peer::LocalSocket);
-        connections.spawn(serve_connection(stream, router, true, stop.clone()));
+        connections.spawn(serve_connection(stream, router.clone(), Peer::LocalSocket, None, stop.clone()));
     }
     drop(listener);
     connections.close();
@@ -246,4 +259,31 @@ async fn tls_handshake(
         Err(_elapsed) => tracing::debug!(%address, "a TLS handshake timed out"),
     }
     None
+}
+
+#[cfg(test)]
+mod tests {
+    use axum::routing::get;
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::net::UnixStream;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_connection_copies_no_routes() {
+        let (directory, copies) = (tempfile::tempdir().unwrap(), Arc::new(()));
+        let (path, captured) = (directory.path().join("socket"), Arc::clone(&copies));
+        let router = Router::new().route("/unused", get(async move || drop(captured))).route("/", get(async || ()));
+        stack_spawn::spawn(serve_local(UnixListener::bind(&path).unwrap(), router, CancellationToken::new()));
+        let (mut open, mut counts) = (Vec::new(), Vec::new());
+        for _ in 0..2 {
+            let (mut stream, mut status) = (UnixStream::connect(&path).await.unwrap(), [0; 12]);
+            stream.write_all(b"GET / HTTP/1.1\r\nhost: stack\r\n\r\n").await.unwrap();
+            stream.read_exact(&mut status).await.unwrap();
+            assert_eq!(&status, b"HTTP/1.1 200");
+            open.push(stream);
+            counts.push(Arc::strong_count(&copies));
+        }
+        assert_eq!(counts[0], counts[1]);
+    }
 }
