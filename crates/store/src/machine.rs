@@ -8,7 +8,7 @@ use stack_model::{Origin, ProposalId, RequestId, Timestamp};
 use stack_planner::{Applied, Command, Entry, Rejected, State};
 use tokio::sync::watch;
 
-use crate::raft::machine::{ApplyEntryError, Machine, WriteSnapshot};
+use crate::raft::machine::{ApplyEntryError, Machine, ReadSnapshot, WriteSnapshot};
 
 /// The payload of a log entry.
 #[derive(Debug, Serialize, Deserialize)]
@@ -115,9 +115,9 @@ impl Machine for StateMachine {
         Box::new(move || serde_json::to_vec(&state))
     }
 
-    fn restore(&mut self, bytes: &[u8]) -> Result<(), serde_json::Error> {
-        self.state = serde_json::from_slice(bytes)?;
-        Ok(())
+    fn restorer(&self) -> ReadSnapshot {
+        let published = self.published.clone();
+        Box::new(|bytes| Ok(Box::new(Self { state: serde_json::from_slice(bytes)?, published })))
     }
 }
 

@@ -28,6 +28,9 @@ pub struct ApplyEntryError {
 /// Serializes the state as of the closure's creation.
 pub type WriteSnapshot = Box<dyn FnOnce() -> Result<Vec<u8>, serde_json::Error> + Send + Sync>;
 
+/// Decodes a snapshot into the successor of a machine, which has the same watchers.
+pub type ReadSnapshot = Box<dyn FnOnce(&[u8]) -> Result<Box<dyn Machine>, serde_json::Error> + Send>;
+
 /// The replicated state machine. The same entries in the same order must produce the same state everywhere.
 pub trait Machine: Send + Sync + 'static {
     /// Applies one entry and returns the result for its proposer.
@@ -43,8 +46,8 @@ pub trait Machine: Send + Sync + 'static {
     /// thread.
     fn snapshot(&self) -> WriteSnapshot;
 
-    /// Replaces the state with that of a snapshot.
-    fn restore(&mut self, bytes: &[u8]) -> Result<(), serde_json::Error>;
+    /// The returned closure may run on another thread.
+    fn restorer(&self) -> ReadSnapshot;
 }
 
 /// The state machine and its Raft metadata.
@@ -88,8 +91,7 @@ impl MachineStore {
         snapshot::prepare(directory).map_err(rejected)?;
         if let Some(file) = snapshot::latest(directory).map_err(rejected)? {
             let (meta, body) = file.read().map_err(rejected)?;
-            machine
-                .restore(&body)
+            machine = machine.restorer()(&body)
                 .map_err(|source| OpenMachineError::Restore { path: file.path().to_owned(), source })?;
             (applied, membership) = (meta.last_log_id, meta.last_membership);
             machine.publish();
@@ -171,15 +173,15 @@ impl RaftStateMachine<Types> for MachineStore {
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotFile) -> Result<(), io::Error> {
-        let (meta, directory) = (meta.clone(), Arc::clone(&self.directory));
-        let (meta, body) = stack_spawn::spawn_blocking(move || {
+        let (meta, directory, restore) = (meta.clone(), Arc::clone(&self.directory), self.machine.restorer());
+        let (meta, machine) = stack_spawn::spawn_blocking(move || {
             let (_, body) = snapshot.read()?;
             snapshot::keep(&directory, &meta, &snapshot)?;
-            Ok::<_, io::Error>((meta, body))
+            Ok::<_, io::Error>((meta, restore(&body).map_err(io::Error::other)?))
         })
         .await
         .map_err(io::Error::other)??;
-        self.machine.restore(&body).map_err(io::Error::other)?;
+        self.machine = machine;
         self.applied = meta.last_log_id;
         self.membership = meta.last_membership;
         self.machine.publish();

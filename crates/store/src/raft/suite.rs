@@ -6,7 +6,7 @@ use openraft::testing::log::{StoreBuilder, Suite};
 use tempfile::TempDir;
 
 use super::log::LogStore;
-use super::machine::{ApplyEntryError, Machine, MachineStore, WriteSnapshot};
+use super::machine::{ApplyEntryError, Machine, MachineStore, ReadSnapshot, WriteSnapshot};
 use super::types::Types;
 
 /// A machine that counts applied entries.
@@ -26,9 +26,8 @@ impl Machine for Counter {
         Box::new(move || serde_json::to_vec(&count))
     }
 
-    fn restore(&mut self, bytes: &[u8]) -> Result<(), serde_json::Error> {
-        self.0 = serde_json::from_slice(bytes)?;
-        Ok(())
+    fn restorer(&self) -> ReadSnapshot {
+        Box::new(|bytes| Ok(Box::new(Self(serde_json::from_slice(bytes)?))))
     }
 }
 
