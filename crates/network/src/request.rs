@@ -484,6 +484,9 @@ pub struct NetworkSettings {
     pub labels: BTreeMap<String, String>,
     /// The driver options as given, stored for inspection.
     pub options: BTreeMap<String, String>,
+    /// The request had no `IPAM.Options`, not even empty ones. Stored for inspection.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub without_ipam_options: bool,
 }
 
 /// A secondary subnet of a macvlan or ipvlan network.

@@ -224,6 +224,7 @@ fn common(request: NetworkCreateRequest) -> Result<NetworkSettings, ApiError> {
     if addresses.driver.as_deref().is_some_and(|driver| !["", "default"].contains(&driver)) {
         return Err(not_yet("an IPAM driver other than `default`".to_owned()));
     }
+    settings.without_ipam_options = addresses.options.is_none();
     without(addresses.options.is_some_and(|options| !options.is_empty()), "IPAM.Options")?;
     for pool in addresses.config.unwrap_or_default() {
         if settings.ipv6 || !is_ipv6(&pool) {

@@ -157,7 +157,7 @@ pub fn template(template: &NetworkTemplate) -> NetworkInspect {
         ipam: Some(Ipam {
             driver: Some("default".to_owned()),
             config: Some(ipv4.into_iter().chain(ipv6).chain(further).collect()),
-            options: Some(HashMap::new()),
+            options: (!settings.without_ipam_options).then(HashMap::new),
         }),
         config_only: Some(true),
         options: Some(settings.options.clone().into_iter().collect()),
@@ -208,7 +208,7 @@ fn of_host(status: &NetworkStatus, names: &HashMap<&str, &str>) -> NetworkInspec
         ipam: Some(Ipam {
             driver: Some("default".to_owned()),
             config: Some(pools.collect()),
-            options: (record.name != DEFAULT_NETWORK).then(HashMap::new),
+            options: (record.name != DEFAULT_NETWORK && !settings.without_ipam_options).then(HashMap::new),
         }),
         enable_ipv4: Some(record.subnet.is_some()),
         enable_ipv6: Some(record.ipv6.is_some()),

@@ -47,6 +47,12 @@ fn handwritten_requests_are_accepted() {
             status == 201 && warning.contains("com.docker.network.x") && warning.contains("fd00:77::/64"),
             "{made}"
         );
+        for (network, options) in [("four", "null"), ("a b", "{}")] {
+            assert_eq!(
+                served.fine(&["network", "inspect", "-f", "{{json .IPAM.Options}}", network]).await.trim(),
+                options
+            );
+        }
 
         let rejected = served.docker(&["run", "--log-driver", "asdf", "box:1", "true"]).await;
         assert!(rejected.error.contains("logger: no log driver named 'asdf' is registered"), "{rejected:?}");
