@@ -95,6 +95,10 @@ pub struct HeartbeatResponse {
     /// The leader reaches no majority, so it cannot replace lost tasks. Not sent to nodes of earlier releases.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub lacks_quorum: bool,
+    /// The next heartbeat is due this much later than the interval says, because the cluster is large. Not sent to nodes of earlier
+    /// releases.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub delay_milliseconds: u64,
 }
 
 /// A node's Raft membership.

@@ -18,6 +18,18 @@ const REJOIN_TIMEOUT: Milliseconds = Milliseconds::from_seconds(30);
 const PROBES: u64 = 3;
 /// The hosts that probe a suspect beside the leader.
 const WITNESSES: usize = 2;
+/// The leader gets at most 500 heartbeats a second.
+const INTERVAL_PER_NODE: Milliseconds = Milliseconds(2);
+
+/// What the size of the cluster adds to the configured interval of heartbeats, and to each timeout for them.
+///
+/// It has no steps, so a node that was told an earlier value is still in time after a join, a removal or an election.
+#[must_use]
+pub fn heartbeat_delay(state: &State, configured: Milliseconds) -> Milliseconds {
+    // An earlier leader would not wait.
+    let nodes = if state.controllers_support(PROTOCOL_0_4) { state.nodes.len() as u64 } else { 0 };
+    Milliseconds((INTERVAL_PER_NODE.0 * nodes).saturating_sub(configured.0))
+}
 
 #[derive(Debug, Clone, Copy)]
 pub struct Timeouts {
@@ -66,6 +78,8 @@ pub struct Liveness {
     slow_timeout: u64,
     rejoin_timeout: u64,
     grace: u64,
+    /// The [`heartbeat_delay`].
+    delay: u64,
     /// No node is declared down until `grace` ticks after this one.
     grace_start: u64,
     tick: u64,
@@ -84,6 +98,7 @@ impl Liveness {
             slow_timeout: slow.0 / tick.0,
             rejoin_timeout: REJOIN_TIMEOUT.0 / tick.0,
             grace: grace.0 / tick.0,
+            delay: 0,
             grace_start: 0,
             tick: 0,
             signs: BTreeMap::new(),
@@ -100,6 +115,11 @@ impl Liveness {
     /// proves nothing.
     pub const fn restart_grace(&mut self) {
         self.grace_start = self.tick;
+    }
+
+    /// Takes the [`heartbeat_delay`].
+    pub const fn allow(&mut self, delay: Milliseconds) {
+        self.delay = delay.0.div_ceil(self.tick_length.0);
     }
 
     /// Records heartbeats received since the last tick.
@@ -125,7 +145,8 @@ impl Liveness {
         verdicts.changes.retain(|node, readiness| *readiness == Readiness::Ready || !state.is_restarting(*node, now));
         verdicts.suspects.retain(|node, _| !state.is_restarting(*node, now));
         let heartbeat = |node| self.signs.get(&node)?.heartbeat;
-        let is_lost = |node| heartbeat(node).is_some_and(|received| self.tick - received > self.rejoin_timeout);
+        let is_lost =
+            |node| heartbeat(node).is_some_and(|received| self.tick - received > self.rejoin_timeout + self.delay);
         verdicts.changes.retain(|node, readiness| {
             *readiness == Readiness::Ready || !may_be_rejoining(state, *node, now) || is_lost(*node)
         });
@@ -150,15 +171,17 @@ impl Liveness {
         let (now, half) = (self.tick, self.timeout / 2);
         let signs = self.signs.entry(node.id).or_default();
         let age = |event: Option<u64>| event.map_or(u64::MAX, |tick| now - tick);
-        let is_heard = age(signs.heartbeat) <= self.timeout;
+        let is_heard = age(signs.heartbeat) <= self.timeout + self.delay;
         if node.readiness == Readiness::Down {
             return if is_heard { Readiness::Ready } else { Readiness::Down };
         }
         // A new leader has no heartbeats yet, so keep the recorded readiness during the grace period.
+        // Nodes need one interval to notice the change, and the leader another one for all their handshakes.
+        let grace = self.grace + 2 * self.delay;
         let (silence, grace) = match (signs.heartbeat, self.predecessor) {
-            (Some(tick), _) => (now - tick, self.grace),
+            (Some(tick), _) => ((now - tick).saturating_sub(self.delay), grace),
             (None, Some((predecessor, before))) if predecessor == node.id => (now + before, self.timeout - before),
-            (None, _) => (now, self.grace),
+            (None, _) => (now.saturating_sub(2 * self.delay), grace),
         };
         let may_be_slow = !node.shuts_down && silence.min(now - self.grace_start) <= self.slow_timeout;
         let answers = age(signs.answer) <= self.timeout;
@@ -180,7 +203,7 @@ impl Liveness {
     pub fn is_deaf(&self, state: &State, leader: NodeId) -> bool {
         let is_silent = |node: &NodeId| {
             let heartbeat = self.signs.get(node).and_then(|signs| signs.heartbeat).unwrap_or(0);
-            self.tick - heartbeat.max(self.grace_start) > 2 * self.timeout
+            self.tick - heartbeat.max(self.grace_start) > 2 * (self.timeout + self.delay)
         };
         let mut others = state.controllers.keys().filter(|node| **node != leader && state.is_up(**node)).peekable();
         others.peek().is_some() && others.all(is_silent)
@@ -320,6 +343,20 @@ mod tests {
         assert!(may_be_rejoining(&state, NODE, restored));
         assert!(!may_be_rejoining(&state, reported, restored));
         assert!(!may_be_rejoining(&state, NODE, Timestamp(3_600_000)));
+    }
+
+    #[test]
+    fn a_delay_postpones_suspicion_and_timeout_by_its_length() {
+        const DELAY: u64 = 95;
+        let mut liveness = new_leader();
+        liveness.allow(Milliseconds(DELAY));
+        assert_eq!(down_at(&mut liveness, UP, |_| false), GRACE + 2 * DELAY + 1);
+        liveness.heard([NODE]);
+        for _ in 0..DELAY + TIMEOUT / 2 {
+            assert_eq!(liveness.tick([UP]), Verdicts::default());
+        }
+        liveness.heard([NODE]);
+        assert_eq!(down_at(&mut liveness, UP, |_| false), DELAY + TIMEOUT + 1);
     }
 
     #[test]

@@ -37,6 +37,7 @@ pub use self::leader::Connect;
 use self::leader::{Leader, WATCH_TIMEOUT};
 pub use self::shutdown::HANDOVER_TIMEOUT;
 use self::shutdown::Shutdown;
+use self::standby_heartbeats::delay_of;
 pub(crate) use self::standby_heartbeats::spawn_urgent;
 use crate::network::encryption::KeyRing;
 use crate::network::standalone::StandaloneContainers;
@@ -365,7 +366,11 @@ impl Session {
                     if failures >= FAILURES_BEFORE_WARNING {
                         tracing::info!("the leader is responding again");
                     }
-                    self.note_heartbeat(every);
+                    let delay = delay_of(&response);
+                    if !delay.is_zero() {
+                        interval.reset_after(every + delay);
+                    }
+                    self.note_heartbeat(every, delay);
                     failures = 0;
                     backoff.reset();
                     self.keys.acknowledge(response.keys_in_force);

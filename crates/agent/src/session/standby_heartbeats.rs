@@ -19,6 +19,7 @@ use super::{HEARTBEAT_TIMEOUT, Session};
 const OVERDUE: u32 = 2;
 /// A daemon whose other threads hang for good must go down.
 const MAX_DURATION: Duration = Duration::from_secs(30);
+const MAX_DELAY: Duration = Duration::from_secs(60);
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY: Duration = Duration::from_millis(200);
 const NICENESS: libc::c_int = -15;
@@ -29,6 +30,12 @@ pub(super) struct Accepted {
     at: Instant,
     leader: Option<SocketAddr>,
     interval: Duration,
+    delay: Duration,
+}
+
+/// How much later than its interval the next heartbeat is due.
+pub(super) fn delay_of(response: &HeartbeatResponse) -> Duration {
+    Duration::from_millis(response.delay_milliseconds).min(MAX_DELAY)
 }
 
 /// Runs `work` on a thread of its own with a higher priority, until the result is dropped.
@@ -50,8 +57,8 @@ pub(crate) fn spawn_urgent(name: &'static str, work: impl AsyncFnOnce() + Send +
 }
 
 impl Session {
-    pub(super) fn note_heartbeat(&self, interval: Duration) {
-        *self.accepted.lock() = Some(Accepted { at: Instant::now(), leader: self.leader.address(), interval });
+    pub(super) fn note_heartbeat(&self, interval: Duration, delay: Duration) {
+        *self.accepted.lock() = Some(Accepted { at: Instant::now(), leader: self.leader.address(), interval, delay });
     }
 
     /// Dropping the result ends the thread.
@@ -65,7 +72,7 @@ impl Session {
         let mut connection = None;
         loop {
             let accepted = self.accepted.lock().filter(|_| *self.admitted.borrow());
-            let due = |accepted: &Accepted| accepted.at + accepted.interval * OVERDUE;
+            let due = |accepted: &Accepted| accepted.at + accepted.delay + accepted.interval * OVERDUE;
             let next = match accepted.filter(|accepted| due(accepted).elapsed() < MAX_DURATION) {
                 Some(accepted) if due(&accepted) <= Instant::now() => {
                     let leader = connection.get_or_insert_with(|| self.leader.separate(accepted.leader));
@@ -73,7 +80,8 @@ impl Session {
                     let started = Instant::now();
                     let response: Result<HeartbeatResponse, _> =
                         leader.call(routes::NODE_HEARTBEAT, None::<&()>, Some(&request), HEARTBEAT_TIMEOUT).await;
-                    started + if response.is_ok() { accepted.interval } else { RETRY.max(accepted.interval / 2) }
+                    let retry = RETRY.max((accepted.interval + accepted.delay) / 2);
+                    started + response.map_or(retry, |response| accepted.interval + delay_of(&response))
                 }
                 accepted => {
                     connection = None;

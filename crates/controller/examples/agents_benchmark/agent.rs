@@ -66,8 +66,8 @@ impl Agent {
     async fn beat(&self, every: Duration) {
         let request = HeartbeatRequest { node: self.node, life: None };
         loop {
-            let _: HeartbeatResponse = self.post(routes::NODE_HEARTBEAT, &request, CALL_TIMEOUT).await;
-            tokio::time::sleep(every).await;
+            let response: HeartbeatResponse = self.post(routes::NODE_HEARTBEAT, &request, CALL_TIMEOUT).await;
+            tokio::time::sleep(every + Duration::from_millis(response.delay_milliseconds)).await;
         }
     }
 

@@ -1,7 +1,7 @@
 //! Measures three controllers with simulated agents on loopback: `cargo run --release --example agents_benchmark [AGENTS]...`.
 //!
 //! The controllers are real, with their logs in the temporary directory and mutual TLS. Each agent gets 10 tasks, from services of 20
-//! replicas on a network each. The heartbeat interval is 500 ms for each 250 agents, and `node_timeout` is five intervals.
+//! replicas on a network each. The settings are the defaults.
 //!
 //! With the argument `serve` it measures nothing: it runs 1,000 services with 5,000 tasks for the benchmark of the console, prints an
 //! access token, and waits for the end of its input.
@@ -37,10 +37,10 @@ use self::support::{free_address, wait_until};
 
 const SIZES: [u32; 3] = [100, 500, 1_000];
 const TASKS_PER_AGENT: usize = 10;
-const AGENTS_PER_HEARTBEAT: u32 = 250;
 const REPLICAS: usize = 20;
 const CLIENTS: usize = 8;
 const IDLE_TIME: Duration = Duration::from_secs(10);
+const GRACE_PER_AGENT: Duration = Duration::from_millis(6);
 const TIMEOUT: Duration = Duration::from_secs(300);
 
 struct Cluster {
@@ -151,9 +151,8 @@ impl Cluster {
 }
 
 async fn measure(agents: u32) {
-    let (root, heartbeat) =
-        (tempfile::tempdir().unwrap(), Tuning::default().node_heartbeat * agents.div_ceil(AGENTS_PER_HEARTBEAT));
-    let mut cluster = Cluster::start(root.path(), agents, heartbeat).await;
+    let root = tempfile::tempdir().unwrap();
+    let mut cluster = Cluster::start(root.path(), agents, Tuning::default().node_heartbeat).await;
     let (stacks, started) = (cluster.agents.len() * TASKS_PER_AGENT / REPLICAS, Instant::now());
     futures::stream::iter(0..stacks)
         .for_each_concurrent(CLIENTS, |number| cluster.deploy(format!("app{number}"), REPLICAS))
@@ -183,15 +182,13 @@ async fn measure(agents: u32) {
     let (failover, tasks) = one_more(&cluster).await;
 
     // A new leader declares no node down at first.
-    tokio::time::sleep(IDLE_TIME.max(heartbeat * 6)).await;
+    tokio::time::sleep(IDLE_TIME.max(GRACE_PER_AGENT * agents)).await;
     let (lost, started) = (cluster.agents.len() / 10, Instant::now());
     cluster.agents.drain(..lost).for_each(|(agent, _)| agent.abort());
     let healed = cluster.until_running(tasks, started).await;
     cluster.agents.iter().for_each(|(agent, _)| agent.abort());
     let latency = latencies[latencies.len() / 2];
-    println!(
-        "| {agents} | {heartbeat:?} | {all:.1?} | {cpu:.0} % | {memory} MiB | {latency:.0?} | {failover:.1?} | {healed:.1?} |"
-    );
+    println!("| {agents} | {all:.1?} | {cpu:.0} % | {memory} MiB | {latency:.0?} | {failover:.1?} | {healed:.1?} |");
 }
 
 async fn serve() {
@@ -218,7 +215,7 @@ async fn main() {
     }
     let sizes: Vec<u32> = arguments.iter().map(|size| size.parse().expect("a number of agents")).collect();
     println!(
-        "| agents | heartbeat | all tasks run | idle leader: CPU | memory | one more service runs | the same, leader killed | a tenth lost: all run again |"
+        "| agents | all tasks run | idle leader: CPU | memory | one more service runs | the same, leader killed | a tenth lost: all run again |"
     );
     for agents in if sizes.is_empty() { SIZES.to_vec() } else { sizes } {
         measure(agents).await;

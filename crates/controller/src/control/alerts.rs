@@ -183,7 +183,8 @@ impl Evaluation {
             reported.get(node).filter(|_| state.controllers_support(PROTOCOL_0_4))?.broken_paths.as_ref()
         };
         let last_heard = control.inner.last_heard.lock().clone();
-        let has_heartbeats = |node: &NodeId| last_heard.get(node).is_some_and(|at| at.elapsed() < SILENCE_TIMEOUT);
+        let timeout = SILENCE_TIMEOUT + control.heartbeat_delay().to_duration();
+        let has_heartbeats = |node: &NodeId| last_heard.get(node).is_some_and(|at| at.elapsed() < timeout);
         let mut suspects = self.suspects.borrow().clone();
         suspects.retain(|_, _| state.controllers_support(PROTOCOL_0_4));
         Observations {

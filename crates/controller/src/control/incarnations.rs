@@ -46,16 +46,23 @@ impl Incarnations {
         Self { silence, holders: BTreeMap::new() }
     }
 
-    /// Records a host's claim to a node. Returns the address of a recently rejected clone, if any.
+    /// Records a host's claim to a node. Returns the address of a recently rejected clone, if any. `delay` does not count as
+    /// silence.
     ///
     /// # Errors
     /// Fails if another host represents the node.
-    pub fn speaks(&mut self, node: NodeId, incarnation: &Life, now: Instant) -> Result<Option<SocketAddr>, ClonedHost> {
+    pub fn speaks(
+        &mut self,
+        node: NodeId,
+        incarnation: &Life,
+        now: Instant,
+        delay: Duration,
+    ) -> Result<Option<SocketAddr>, ClonedHost> {
         let since = now.checked_sub(Duration::from_millis(incarnation.known_for)).unwrap_or(now);
         let fresh = Holder { id: incarnation.id, address: incarnation.address, since, heard: now, clone_address: None };
         let holder = self.holders.entry(node).or_insert(fresh);
         if holder.id != incarnation.id {
-            let silence = now.saturating_duration_since(holder.heard);
+            let silence = now.saturating_duration_since(holder.heard + delay);
             let follows = incarnation.after.contains(&holder.id);
             // A clone has the history of its disk. A start without any has lost the file.
             let has_no_history = incarnation.after.is_empty() && incarnation.known_for == 0;
@@ -106,7 +113,7 @@ mod tests {
         }
 
         fn hears(&mut self, at: u64, incarnation: &Life) -> Result<Option<SocketAddr>, ClonedHost> {
-            self.incarnations.speaks(NODE, incarnation, self.begin + Duration::from_millis(at))
+            self.incarnations.speaks(NODE, incarnation, self.begin + Duration::from_millis(at), Duration::ZERO)
         }
     }
 

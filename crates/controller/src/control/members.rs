@@ -76,6 +76,7 @@ impl Step for Heartbeats {
             }
         }
         self.liveness.heard(std::mem::take(&mut *control.inner.heard.lock()));
+        self.liveness.allow(control.heartbeat_delay());
         if !store.is_in_touch() {
             self.liveness.restart_grace();
         }

@@ -31,7 +31,7 @@ use stack_api::alerts::ResourceReport;
 use stack_api::session::Life;
 use stack_leader::{CaRotation, images};
 use stack_model::alert::Suspicion;
-use stack_model::{NodeId, Report};
+use stack_model::{Milliseconds, NodeId, Report};
 use stack_planner::{Applied, Command};
 use stack_store::{MAX_COMMAND, ProposeError, Store};
 use tokio::sync::{mpsc, oneshot, watch};
@@ -165,12 +165,19 @@ impl Control {
         self.inner.last_heard.lock().insert(node, std::time::Instant::now());
     }
 
+    /// What the size of the cluster adds to the interval of heartbeats, and to each timeout for them.
+    pub(crate) fn heartbeat_delay(&self) -> Milliseconds {
+        let store = &self.inner.store;
+        stack_leader::liveness::heartbeat_delay(&store.state(), store.tuning().node_heartbeat.into())
+    }
+
     /// Records a host's claim to a node. Returns the address of a recently rejected clone, if any.
     ///
     /// # Errors
     /// Fails if another host represents the node.
     pub fn speaks(&self, node: NodeId, incarnation: &Life) -> Result<Option<SocketAddr>, ClonedHost> {
-        self.inner.incarnations.lock().speaks(node, incarnation, Instant::now())
+        let delay = self.heartbeat_delay().to_duration();
+        self.inner.incarnations.lock().speaks(node, incarnation, Instant::now(), delay)
     }
 
     /// The hosts that have or are receiving image blobs, as reported to this controller.

@@ -40,7 +40,8 @@ pub async fn begin(context: &Context, request: RebalanceRequest) -> Result<Rebal
         skipped.into_iter().map(|(service, reason)| SkippedServiceView { service, reason: reason.to_owned() });
     let view = RebalanceView { moves: views(&state, moves.clone().into_iter()), skipped: skipped.collect() };
     if !dry_run && !moves.is_empty() {
-        let node_timeout = context.store.tuning().node_timeout.into();
+        let node_timeout =
+            (context.store.tuning().node_timeout + context.control.heartbeat_delay().to_duration()).into();
         context.propose(Command::Rebalance { moves, node_timeout }).await?;
     }
     Ok(view)

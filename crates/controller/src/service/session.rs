@@ -139,6 +139,7 @@ pub async fn heartbeat(context: &Context, body: HeartbeatRequest) -> Result<Hear
         seat: supports(PROTOCOL_0_2).then(|| roles::seat(&state, body.node)),
         // An error would send the node to the lost controllers, and its heartbeats would pause for their timeouts.
         lacks_quorum: supports(PROTOCOL_0_4) && !context.store.is_in_touch(),
+        delay_milliseconds: if supports(PROTOCOL_0_4) { context.control.heartbeat_delay().0 } else { 0 },
         controllers: views::controller_addresses(&state),
         keys_in_force: acknowledged_announcement(&state, body.node),
         twin: clone_address,

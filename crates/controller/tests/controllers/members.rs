@@ -578,6 +578,19 @@ async fn a_clone_is_rejected_by_every_controller() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_interval_of_heartbeats_grows_with_the_cluster() {
+    let host = Host::first(Tuning { node_heartbeat: Duration::from_millis(4), ..tuning() }).await;
+    let client =
+        Client::new(Endpoint::Controllers(vec![host.address]), Some(&host.identity.client_identity())).unwrap();
+    let request = HeartbeatRequest { node: host.identity.node, life: None };
+    for (name, delay) in [("second", 0), ("third", 2), ("fourth", 4)] {
+        Worker::join(name, &host).await;
+        let response: HeartbeatResponse = post(&client, routes::NODE_HEARTBEAT, &[], &request).await.unwrap();
+        assert_eq!(response.delay_milliseconds, delay, "{name}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_user_is_asked_to_renew_after_half_of_the_certificate_lifetime() {
     let host = Host::first(tuning()).await;
     until("it leads", async || host.leads().then_some(())).await;
