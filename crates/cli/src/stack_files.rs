@@ -129,7 +129,8 @@ impl Inputs {
             })?;
             texts.push((path.display().to_string(), text));
         }
-        let environment = Environment::new(variables.process, variables.files);
+        let mut environment = Environment::new(variables.process, variables.files);
+        environment.incomplete = variables.incomplete;
         Ok(Self { texts, directory: directory.display().to_string(), environment })
     }
 
@@ -225,6 +226,7 @@ struct Variables {
     /// The process environment, which takes precedence.
     process: BTreeMap<String, String>,
     files: BTreeMap<String, String>,
+    incomplete: BTreeMap<String, Vec<dotenv::Incomplete>>,
     /// Files to read instead of `.env`. They must exist.
     named: Option<Vec<PathBuf>>,
     /// Whether to read `.env` if no files are named.
@@ -242,7 +244,13 @@ impl Variables {
             arguments.env_file.clone()
         };
         let default = !choose::is_true(process.get("COMPOSE_DISABLE_ENV_FILE").map(String::as_str));
-        Self { process, files: BTreeMap::new(), named: Some(named).filter(|named| !named.is_empty()), default }
+        Self {
+            process,
+            files: BTreeMap::new(),
+            incomplete: BTreeMap::new(),
+            named: Some(named).filter(|named| !named.is_empty()),
+            default,
+        }
     }
 
     fn get(&self, name: &str) -> Option<&str> {
@@ -269,6 +277,8 @@ impl Variables {
                 Failure::new(ExitCode::StackFile, format!("{}:{}: {error}", path.display(), error.line()))
                     .with_hint("each line is `NAME=VALUE`; put a value with spaces, `#` or quotes in single quotes")
             })?;
+            let in_effect = parsed.incomplete.iter().filter(|value| !self.process.contains_key(&value.name));
+            self.incomplete.insert(path.display().to_string(), in_effect.cloned().collect());
             read.extend(parsed.into_variables());
         }
         for (name, value) in read {

@@ -131,6 +131,21 @@ fn compose_file_selects_the_files_for_every_command() {
 }
 
 #[test]
+fn a_value_that_loses_a_part_in_any_environment_file_gets_a_warning() {
+    let text = "QUOTED='a$b'\nDEFAULT=${UNSET:-x}\nHASH=$2y$10$sesame\n";
+    let files = [".env", "service.env", "service.labels", "part.env"];
+    let stack = "include: [{path: part.yml, env_file: part.env}]\n\
+                 services: {a: {image: 'a:1', env_file: service.env, label_file: service.labels}}\n";
+    let stacks = [("compose.yaml", stack), ("part.yml", "services: {b: {image: 'b:1'}}\n")];
+    let project = Project::new(&[&files.map(|file| (file, text))[..], &stacks].concat());
+    let warnings = stderr_of(&project.run(&["check"], &[]));
+    assert_eq!(warnings.matches("warning[E0251]: the value of `HASH`").count(), files.len(), "{warnings}");
+    assert!(files.iter().all(|file| warnings.contains(&format!("{file}:3"))), "{warnings}");
+    assert!(["sesame", "QUOTED", "DEFAULT"].iter().all(|word| !warnings.contains(word)), "{warnings}");
+    assert!(!stderr_of(&project.run(&["check"], &[("sesame", "")])).contains("E0251"));
+}
+
+#[test]
 fn variables_come_from_the_process_then_from_files() {
     let project = Project::new(&[
         ("compose.yaml", "services: {web: {image: 'a:${TAG:-none}-${OTHER:-none}'}}"),

@@ -59,6 +59,16 @@ pub struct Dotenv {
     pub left_out: Vec<(u32, String)>,
     /// The values of `left_out`.
     pub numbered: IndexMap<String, String>,
+    pub incomplete: Vec<Incomplete>,
+}
+
+/// An assignment whose value refers to an unset variable. That one is not named, because it may be a part of a password.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Incomplete {
+    /// 1-based.
+    pub line: u32,
+    /// The variable being assigned.
+    pub name: String,
 }
 
 impl Dotenv {
@@ -205,17 +215,20 @@ impl Reader<'_> {
         }
     }
 
-    fn expand(&self, raw: &str, name: &str, line: u32) -> Result<String, DotenvError> {
+    fn expand(&mut self, raw: &str, name: &str, line: u32) -> Result<String, DotenvError> {
         let lookup = |requested: &str| {
             (self.outside)(requested)
                 .or_else(|| self.result.values.get(requested).cloned())
                 .or_else(|| (self.before)(requested))
         };
-        template::substitute(raw, &lookup, &mut Vec::new()).map_err(|source| DotenvError::Template {
-            line,
-            name: name.to_owned(),
-            source,
-        })
+        let (mut unset, name) = (Vec::new(), name.to_owned());
+        match template::substitute(raw, &lookup, &mut unset) {
+            Ok(value) => {
+                self.result.incomplete.extend((!unset.is_empty()).then_some(Incomplete { line, name }));
+                Ok(value)
+            }
+            Err(source) => Err(DotenvError::Template { line, name, source }),
+        }
     }
 }
 

@@ -7,7 +7,7 @@ use indexmap::IndexMap;
 use crate::code::Code;
 use crate::diagnostic::{Journal, Path, Problem};
 use crate::dotenv;
-use crate::load::report_environment_file;
+use crate::load::{report_environment_file, report_incomplete};
 use crate::paths;
 use crate::source::{Environment, FileError, Files};
 use crate::tree::{Mapping, Node, Value, insert};
@@ -93,6 +93,7 @@ impl Reading<'_> {
             };
             match read {
                 Ok(read) => {
+                    report_incomplete(journal, name, &read.incomplete);
                     for (name, value) in read.into_variables() {
                         let mut node = file.part(value);
                         node.interpolated = true;
@@ -116,6 +117,7 @@ impl Reading<'_> {
                 Ok(text) => {
                     match dotenv::parse(&text, &|name| self.environment.get(name).map(str::to_owned), &|_| None) {
                         Ok(read) => {
+                            report_incomplete(journal, name, &read.incomplete);
                             for (name, value) in read.into_variables() {
                                 values.insert(name, file.part(value));
                             }

@@ -147,6 +147,9 @@ fn load_project(
     let variables = Variables { environment, weaker: BTreeMap::new(), project_name: project_name.clone() };
     let parents: Vec<String> = source.files.iter().map(|file| paths::clean(file.name)).collect();
     journal.variables_left = !interpolate;
+    for (file, values) in environment.incomplete.iter().filter(|_| interpolate) {
+        load::report_incomplete(journal, file, values);
+    }
     let mut loader = Loader {
         reader: source.reader,
         directory: source.directory,

@@ -442,7 +442,10 @@ impl Loader<'_> {
             match self.read_file(file) {
                 Ok(text) => {
                     match dotenv::parse(&text, &|name| variables.get(name), &|name| weaker.get(name).cloned()) {
-                        Ok(read) => weaker.extend(read.into_variables()),
+                        Ok(read) => {
+                            report_incomplete(self.journal, file, &read.incomplete);
+                            weaker.extend(read.into_variables());
+                        }
                         Err(error) => report_environment_file(self.journal, file, &text, &error),
                     }
                 }
@@ -521,6 +524,22 @@ pub(crate) fn report_environment_file(journal: &mut Journal, file: &str, text: &
         Problem::new(Code::BadEnvironmentFile, place, &Path::Root, message)
             .hint("each line is `NAME=VALUE`; put a value with spaces, `#` or quotes in single quotes"),
     );
+}
+
+/// Warns of values of an environment file that have lost a part, without showing their lines.
+pub(crate) fn report_incomplete(journal: &mut Journal, file: &str, values: &[dotenv::Incomplete]) {
+    if values.is_empty() {
+        return;
+    }
+    let file = journal.add_file(file, "", false);
+    for dotenv::Incomplete { line, name } in values {
+        let place = Position { file, line: *line, column: 1, length: 1 };
+        let message = format!("the value of `{name}` refers to a variable that is not set, so that part is empty");
+        journal.push(
+            Problem::new(Code::UnsetVariable, place, &Path::Root, message)
+                .hint("set that variable, or put a value with a literal `$` in single quotes"),
+        );
+    }
 }
 
 /// Describes a template error without quoting the bad reference, which may be part of a secret.

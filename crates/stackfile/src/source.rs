@@ -106,6 +106,8 @@ pub struct Source<'a> {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Environment {
     variables: BTreeMap<String, String>,
+    /// By the name of their file. They are reported with the diagnostics of the stack.
+    pub incomplete: BTreeMap<String, Vec<crate::dotenv::Incomplete>>,
 }
 
 impl Environment {
@@ -116,7 +118,7 @@ impl Environment {
     ) -> Self {
         let mut variables: BTreeMap<String, String> = files.into_iter().collect();
         variables.extend(process);
-        Self { variables }
+        Self { variables, ..Self::default() }
     }
 
     /// The value of a variable.
@@ -133,6 +135,6 @@ impl Environment {
 
 impl FromIterator<(String, String)> for Environment {
     fn from_iter<I: IntoIterator<Item = (String, String)>>(variables: I) -> Self {
-        Self { variables: variables.into_iter().collect() }
+        Self::new(variables, [])
     }
 }
