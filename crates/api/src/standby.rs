@@ -24,7 +24,7 @@ pub struct StandbyView {
     /// A copy was promoted, but its host has not turned it into the volume yet.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub promoting: bool,
-    /// For a volume with `mode: sync`: whether the copy has every acknowledged write.
+    /// For a volume with `mode: sync`: whether the copy has every fsynced write.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub in_sync: Option<bool>,
     /// Its synchronous copy is being brought up to date, and nothing hinders that.
@@ -65,7 +65,7 @@ pub struct PromotedView {
     /// When that host was declared down.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub down_since: Option<Timestamp>,
-    /// The copy has every acknowledged write.
+    /// The copy has every fsynced write.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub in_sync: bool,
 }

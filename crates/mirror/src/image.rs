@@ -147,7 +147,9 @@ impl Image {
     /// A mount flushes, so it would hang while the mirror is in [`Mode::Waiting`].
     pub fn mount(&self, Device(device): Device) -> io::Result<()> {
         let point = self.mount_point();
-        mount(Some(&device.path), &point, Some("ext4"), MsFlags::empty(), None::<&str>)?;
+        // SQLite commits by deleting its journal, and by default does not sync that. Many programs sync no upload: without delayed
+        // allocation, new data is a part of each commit of the journal, instead of waiting 30 s for the writeback.
+        mount(Some(&device.path), &point, Some("ext4"), MsFlags::MS_DIRSYNC, Some("nodelalloc,commit=1"))?;
         // The image may come from another host, and a symlink would let a container escape the volume.
         if !point.join(FILES).symlink_metadata().is_ok_and(|found| found.is_dir()) {
             umount2(&point, MntFlags::MNT_DETACH)?;

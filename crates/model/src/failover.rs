@@ -136,7 +136,7 @@ pub struct Failover {
     pub from: String,
     /// The name of the promoted host.
     pub to: String,
-    /// Writes after this time may be lost. `None` if the copy had every acknowledged write.
+    /// Writes after this time may be lost. `None` if the copy had every fsynced write.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lost_since: Option<Timestamp>,
 }
@@ -150,7 +150,7 @@ impl fmt::Display for Failover {
         write!(formatter, "failed over from {} to {} at {}; ", self.from, self.to, utc(self.time))?;
         match self.lost_since {
             Some(since) => write!(formatter, "writes after {} may be lost", utc(since)),
-            None => formatter.write_str("no acknowledged write is lost"),
+            None => formatter.write_str("no fsynced write is lost"),
         }
     }
 }

@@ -62,7 +62,7 @@ pub(super) fn find(state: &State, now: Timestamp) -> Vec<Finding> {
     for (name, problem) in stack_impact::standby::status(state, now) {
         let Some(problem) = problem else { continue };
         let copy = match standby::newest(state, &name) {
-            Some(copy) if copy.is_in_sync => "the copy has every acknowledged write".to_owned(),
+            Some(copy) if copy.is_in_sync => "the copy has every fsynced write".to_owned(),
             Some(copy) => format!("the newest copy is {} old", now.since(copy.taken_at)),
             None => "there is no complete copy".to_owned(),
         };

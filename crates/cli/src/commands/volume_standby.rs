@@ -38,7 +38,7 @@ fn utc(time: Timestamp) -> String {
 fn loss(promoted: &PromotedView) -> String {
     let from = utc(promoted.taken_at);
     match (&promoted.former_node, promoted.down_since) {
-        _ if promoted.in_sync => "the copy has every acknowledged write".to_owned(),
+        _ if promoted.in_sync => "the copy has every fsynced write".to_owned(),
         (Some(node), Some(down)) => format!(
             "writes after {from} may be lost: the {} before {node} was declared down, and any later ones",
             down.since(promoted.taken_at)

@@ -59,6 +59,6 @@ export const compact = { day: formatter(DAY), minute: formatter(MINUTE), second:
 export const zone = (): string => new Intl.DateTimeFormat().resolvedOptions().timeZone;
 
 export function failedOver({ from, to, time, lost_since }: Schemas["Failover"]): string {
-  const loss = lost_since ? `writes after ${moment(lost_since)} may be lost` : "no acknowledged write is lost";
+  const loss = lost_since ? `writes after ${moment(lost_since)} may be lost` : "no fsynced write is lost";
   return `failed over from ${from} to ${to} at ${moment(time)}; ${loss}`;
 }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use nix::sys::signal::Signal;
+use stack_testenv::namespaced::text;
 
 use super::hosts::signal;
 use super::ledger::{Window, uptime};
@@ -260,6 +261,36 @@ fn power_cuts_lose_unsynced_writes_and_no_acknowledged_row() {
     for (fault, target) in [(Fault::LostHolder, 0), (Fault::PowerCutOfBoth, 0), (Fault::LostHolder, 1)] {
         run.play(fault, target);
     }
+    run.finish();
+}
+
+#[test]
+fn a_file_that_was_never_synced_reaches_the_copy_within_seconds() {
+    let service = Service::file("uploads", SYNC);
+    let site = Run::new(vec![service.clone()], 1).site;
+    site.deploy(std::slice::from_ref(&service), |file| {
+        file["services"]["uploads"]["command"] = serde_json::json!(["sleep", "1000"]);
+    });
+    let [holder, standby] = site.wait_until_armed(&service);
+    let shell = |script: &str| site.cluster.stack(&["exec", &service.key(), "sh", "-c", script]);
+    assert!(shell("echo picture >/data/upload; sleep 10").status.success());
+    site.cut_power(&[&holder]);
+    site.cluster.wait("the failover", || {
+        let volume = site.volume(&service);
+        (volume["nodes"][0] == *standby).then_some(()).ok_or(volume)
+    });
+    let content = site.cluster.wait("the task", || {
+        let output = shell("cat /data/upload; true");
+        if output.status.success() { Ok(text(&output)) } else { Err(text(&output)) }
+    });
+    assert!(content.contains("picture"), "{content}");
+    site.cluster.down();
+}
+
+#[test]
+fn databases_survive_with_the_default_journal_of_sqlite() {
+    let mut run = Run::new(vec![Service { name: "lite", database: Database::DefaultSqlite, standby: SYNC }], 1);
+    (0..4).for_each(|_| run.play(Fault::LostHolder, 0));
     run.finish();
 }
 

@@ -88,7 +88,7 @@ fn a_mirror_is_fenced_by_its_epoch_alone() {
     let (site, service) = (Site::up(3, &[]), Service::file("orders", SYNC));
     site.switch_off("lease");
     assert_eq!(partition(&site, &service, |_| ()), Ok(()));
-    site.wait_for_status("no acknowledged write is lost");
+    site.wait_for_status("no fsynced write is lost");
     site.cluster.wait("the superseded data", || {
         let volumes = site.cluster.json(&["volume", "ls"]);
         let mut names = volumes.as_array().unwrap().iter().map(|volume| volume["name"].as_str().unwrap());

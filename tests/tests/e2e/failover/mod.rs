@@ -23,7 +23,10 @@ const ROUNDS: &str = r#"{"failover": "auto", "max_loss": "1m", "every": "2s"}"#;
 enum Database {
     /// A file and `fsync`, which needs only BusyBox.
     File,
+    /// In WAL mode.
     Sqlite,
+    /// With a rollback journal.
+    DefaultSqlite,
     Postgres,
 }
 
@@ -53,6 +56,7 @@ impl Service {
         match self.database {
             Database::File => vec!["sh", "/programs/rows.sh", verb],
             Database::Sqlite => vec!["python3", "/programs/rows.py", verb, "sqlite"],
+            Database::DefaultSqlite => vec!["python3", "/programs/rows.py", verb, "sqlite-default"],
             Database::Postgres => vec!["python3", "/programs/rows.py", verb, "postgres"],
         }
     }
@@ -109,7 +113,9 @@ impl Site {
             fs::set_permissions(&acks, fs::Permissions::from_mode(0o777)).unwrap();
             let (image, user, target) = match service.database {
                 Database::File => ("busybox:test", "0", "/data"),
-                Database::Sqlite | Database::Postgres => ("pg:1", "postgres", "/var/lib/postgresql/data"),
+                Database::Sqlite | Database::DefaultSqlite | Database::Postgres => {
+                    ("pg:1", "postgres", "/var/lib/postgresql/data")
+                }
             };
             file["services"][service.name] = json!({
                 "image": image,

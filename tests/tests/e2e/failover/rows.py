@@ -1,4 +1,4 @@
-"""rows.py write|list sqlite|postgres. The format of the log in /acks is that of ledger.rs."""
+"""rows.py write|list sqlite|sqlite-default|postgres. The format of the log in /acks is that of ledger.rs."""
 
 import itertools
 import os
@@ -19,9 +19,10 @@ def uptime() -> str:
     return f"{time.clock_gettime(time.CLOCK_BOOTTIME):.3f}"
 
 
-def open_sqlite() -> sqlite3.Connection:
+def open_sqlite(database: str) -> sqlite3.Connection:
     connection = sqlite3.connect(DATA / "rows.db", isolation_level=None, timeout=30)
-    connection.executescript("pragma journal_mode = wal; pragma synchronous = full")
+    if database == "sqlite":
+        connection.executescript("pragma journal_mode = wal; pragma synchronous = full")
     return connection
 
 
@@ -49,7 +50,7 @@ def open_postgres() -> Callable[[str], object]:
 
 def write(database: str) -> None:
     writer = f"{os.environ['HOST']}@{uptime()}"
-    execute = open_sqlite().execute if database == "sqlite" else open_postgres()
+    execute = open_postgres() if database == "postgres" else open_sqlite(database).execute
     execute(TABLE)
     with open(f"/acks/{writer}", "a", buffering=1) as log:
         for number in itertools.count(1):
@@ -65,7 +66,7 @@ def list_rows(database: str) -> None:
         subprocess.run(["/pg/pg_amcheck", "-h", "/tmp", "--install-missing", "--heapallindexed", "-t", "rows"], check=True)
         subprocess.run([*PSQL, "-c", "select writer, number from rows"], check=True)
         return
-    connection = open_sqlite()
+    connection = open_sqlite(database)
     assert connection.execute("pragma integrity_check").fetchall() == [("ok",)]
     for row in connection.execute("select writer, number from rows"):
         print(*row)
