@@ -100,6 +100,23 @@ fn renames_keep_one_writer_and_say_how_to_carry_data_over() {
 }
 
 #[test]
+fn a_first_deploy_names_a_volume_that_was_restored_under_a_wrong_name() {
+    let cluster = cluster(2, 1, &[]);
+    let (file, archive) = (cluster.file("rows", "migrated"), cluster.scratch().join("rows.tar"));
+    let mut tar = std::process::Command::new("tar");
+    assert!(
+        tar.arg("-cf").arg(&archive).arg("-C").arg(cluster.scratch()).arg("rows").status().unwrap().success(),
+        "{file}"
+    );
+    must(&cluster, &["volume", "restore", "shop_row", archive.to_str().unwrap(), "--node", "node2"]);
+    let output = deploy(&cluster, &[("db", "volumes: ['rows:/data']")]);
+    assert!(output.contains("DATA WARNING: volume shop_row has data and is named after this stack"), "{output}");
+    follow(&cluster, &output, "To carry the data over");
+    assert_eq!(shell(&cluster, "shop/db", "cat /data/rows"), "migrated");
+    cluster.down();
+}
+
+#[test]
 fn a_group_with_all_kinds_of_volumes_is_placed_moved_and_drained_as_one() {
     let cluster = cluster(3, 1, &[]);
     fs::create_dir(cluster.scratch().join("site")).unwrap();

@@ -9,7 +9,7 @@ use stack_planner::{Stack, State};
 use super::mounted::{Data, Mounted, carry_over_anonymous, mounted};
 use crate::former_standbys::{FormerStandby, former_standbys};
 
-/// Volumes that the stack had before its removal, if it now begins with empty ones instead.
+/// Volumes that the stack had before its removal, or that were filled for it, if it now begins with empty ones instead.
 pub(super) fn of_removed_stack(
     data: &Data<'_>,
     spec: &StackSpec,
@@ -21,16 +21,26 @@ pub(super) fn of_removed_stack(
     let Some(first) = empty.first() else { return Vec::new() };
     let is_mounted =
         |name: &str| after.iter().any(|new| name == new.name || name.strip_suffix(".1") == Some(&new.name));
+    // As by a restore before the first deploy, which cannot check the name. One with a dot is set aside.
+    let prefix = format!("{}_", spec.name);
+    let is_prepared = |name: &&str| {
+        name.strip_prefix(&prefix).is_some_and(|key| !key.contains('.'))
+            && data.state.volumes.get(*name).is_none_or(|volume| volume.services().next().is_none())
+            && copies::deployed_users(data.state, name).is_empty()
+    };
+    let prepared = data.names.iter().copied().filter(is_prepared);
     let left = crate::host_volumes::left_by(data.state, &spec.name)
-        .filter(|name| !is_mounted(name) && sees(name) && data.of(name).is_some());
-    let warning = |old: &str| {
+        .map(|name| (name, "has data of an earlier deploy of this stack, and is no longer mounted"))
+        .chain(prepared.map(|name| (name, "has data and is named after this stack, but is not mounted")))
+        .filter(|(name, _)| !is_mounted(name) && sees(name) && data.of(name).is_some());
+    let warning = |(old, finding): (&str, &str)| {
         let reuse = format!("To use it again, mount a volume with `name: {old}`");
         let remedy = match (first.source.is_some(), empty.iter().all(|other| other.name == first.name)) {
             (false, true) => data.carry_over(spec, old, first),
             (false, false) => reuse,
             (true, _) => format!("{reuse}, and a `subpath` for a relative mount that was within it"),
         };
-        format!("volume {old} has data of an earlier deploy of this stack, and is no longer mounted. {remedy}")
+        format!("volume {old} {finding}. {remedy}")
     };
     left.map(warning).collect()
 }
