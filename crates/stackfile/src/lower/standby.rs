@@ -101,7 +101,10 @@ pub(super) fn check(spec: &StackSpec, top: &Fields<'_>, journal: &mut Journal) {
             }
         }
         let (reason, hint) = if replicas.is_empty() {
-            ("no service of this stack mounts it", "set it in the stack whose service mounts the volume")
+            (
+                "no service of this stack mounts it",
+                "mount it by this name, also in place of a relative path; or set this in the stack whose service mounts it",
+            )
         } else if volume.driver_options.contains_key("device") {
             ("its data is on external storage", "use that storage system's backup tools")
         } else if volume.start_empty {
