@@ -90,7 +90,7 @@ test-full: test-packages
 	@scripts/install-packages libseccomp-dev pkg-config
 	@scripts/build-releases
 	@$(if $(TESTS),,$(MAKE) --no-print-directory dist)
-	@$(if $(TESTS),,SOAK_PROGRAMS="$(abspath $(TARGET))/$$(rustc --print host-tuple)/release-lto") scripts/test full $(TESTS)
+	@$(if $(TESTS),,RELEASE_PROGRAMS="$(abspath $(TARGET))/$$(rustc --print host-tuple)/release-lto") scripts/test full $(TESTS)
 	@$(if $(TESTS),,$(MAKE) --no-print-directory test-release)
 
 # Generated cases for stackd and a real dockerd: `make differential KIND=builds SEEDS=500 COUNT=1000`.

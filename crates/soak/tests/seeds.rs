@@ -6,7 +6,7 @@ use std::process::Command;
 
 fn soak(first: u64, count: u64, options: &[&str]) {
     let soak = Path::new(env!("CARGO_BIN_EXE_stack-soak"));
-    let programs = ["STACK_PROGRAMS", "SOAK_PROGRAMS"].into_iter().find_map(std::env::var_os);
+    let programs = ["STACK_PROGRAMS", "RELEASE_PROGRAMS"].into_iter().find_map(std::env::var_os);
     let programs = programs.unwrap_or_else(|| soak.parent().unwrap().into());
     // The checkout is read-only, and shrinking could exceed the timeout.
     let output = tempfile::tempdir().unwrap();

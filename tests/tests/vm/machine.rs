@@ -169,9 +169,11 @@ impl Machine {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let content = directory.path().join("content");
         fs::create_dir_all(content.join("bin")).expect("made");
+        let tested = ["STACK_PROGRAMS", "RELEASE_PROGRAMS"].into_iter().find_map(std::env::var_os);
+        let tested = tested.map_or_else(programs, Into::into);
         for program in ["stack", "stackd", "stack-shim", "stack-tunnel", "stack-proxy", "visits-web", "visits-worker"] {
             let to = content.join("bin").join(program);
-            succeed(Command::new("strip").arg("-o").arg(to).arg(programs().join(program)));
+            succeed(Command::new("strip").arg("-o").arg(to).arg(tested.join(program)));
         }
         if purpose == Purpose::Host {
             make_packages(&content, &here.join("../../../scripts/package"));
