@@ -11,12 +11,15 @@ use nix::dir::{Dir, Type};
 use nix::fcntl::{AtFlags, OFlag, openat, readlinkat};
 use nix::sys::stat::{FileStat, Mode, SFlag, UtimensatFlags, fstat, fstatat, mkdirat, mknodat, utimensat};
 use nix::sys::time::TimeSpec;
-use nix::unistd::{fchownat, linkat, symlinkat};
+use nix::unistd::{UnlinkatFlags, fchownat, fsync, linkat, symlinkat, syncfs, unlinkat};
 
 use crate::root_path::{self, Links};
 
 /// Hard-linked files that were already copied: maps (device, inode) to the path under the destination.
 type Copied = HashMap<(u64, u64), CString>;
+
+/// In a volume while it is filled, and locked meanwhile. It has a length once the copy has begun.
+const MARKER: &CStr = c".stack-copy-up";
 
 /// The initial mode of a new volume's directory.
 const INITIAL_MODE: u32 = 0o755;
@@ -31,17 +34,20 @@ pub enum Attributes {
     TakenWhileNew(u32),
 }
 
-/// Copies the directory `from` into `to` if `to` is empty.
+/// Copies the directory `from` into `to` if `to` is empty. Waits for another process that does so, or completes its interrupted copy.
 pub fn fill(from: BorrowedFd<'_>, to: BorrowedFd<'_>, attributes: Attributes) -> io::Result<()> {
     let (from, to) = (reopen(from)?, reopen(to)?);
-    if !names(&to)?.is_empty() {
+    let found = names(&to)?;
+    let is_marked = found.iter().any(|(name, _)| **name == *MARKER);
+    if !found.is_empty() && !is_marked {
         return Ok(());
     }
     let requested = fstat(from.as_fd())?;
-    if !names(&from)?.is_empty() {
-        let mut copied = Copied::new();
-        copy_entries(&from, &to, &to, &CString::default(), &mut copied)?;
-        return copy_attributes(&requested, &from, &to);
+    let has_files = !names(&from)?.is_empty();
+    if has_files || is_marked {
+        let marker = lock_marker(&to)?;
+        let is_needed = has_files && fstat(marker.as_fd())?.st_nlink > 0;
+        return if is_needed { copy_marked(&from, &requested, &to, &marker) } else { Ok(()) };
     }
     let present = fstat(to.as_fd())?;
     let is_taken = match attributes {
@@ -58,6 +64,31 @@ pub fn fill(from: BorrowedFd<'_>, to: BorrowedFd<'_>, attributes: Attributes) ->
         Err(error) if matches!(error.raw_os_error(), Some(libc::EPERM | libc::EROFS | libc::EINVAL)) => Ok(()),
         result => result,
     }
+}
+
+fn lock_marker(volume: &OwnedFd) -> io::Result<File> {
+    let flags = OFlag::O_RDWR | OFlag::O_CREAT | OFlag::O_NONBLOCK;
+    let marker = File::from(open_below(volume, MARKER, flags, Mode::from_bits_truncate(0o600))?);
+    marker.lock().map(|()| marker)
+}
+
+/// Removes only what the image has too, because a container with `nocopy` may have written to the volume.
+fn copy_marked(from: &OwnedFd, status: &FileStat, to: &OwnedFd, marker: &File) -> io::Result<()> {
+    // Another process may have made its whole copy before this marker was created.
+    let is_needed = marker.metadata()?.len() > 0 || names(to)?.len() == 1;
+    if is_needed {
+        marker.set_len(1).and_then(|()| marker.sync_all())?;
+        copy_entries(from, to, to, c"", &mut Copied::new())?;
+        copy_attributes(status, from, to)?;
+        syncfs(to.as_fd())?;
+    }
+    unlinkat(to.as_fd(), MARKER, UnlinkatFlags::NoRemoveDir)?;
+    if is_needed {
+        // The removal has changed the time.
+        copy_attributes(status, from, to)?;
+    }
+    // After a power cut, the marker would undo the container's changes.
+    Ok(fsync(to.as_fd())?)
 }
 
 /// Like [`fill`], from a path in an image. Does nothing if the path is not a directory.
@@ -89,8 +120,10 @@ fn open_below(directory: &OwnedFd, name: &CStr, flags: OFlag, mode: Mode) -> io:
 }
 
 fn copy_entries(from: &OwnedFd, to: &OwnedFd, top: &OwnedFd, path: &CStr, copied: &mut Copied) -> io::Result<()> {
-    for (name, _) in names(from)? {
+    for (name, _) in names(from)?.into_iter().filter(|(name, _)| !path.is_empty() || **name != *MARKER) {
         let status = fstatat(from.as_fd(), name.as_c_str(), AtFlags::AT_SYMLINK_NOFOLLOW)?;
+        // Of an interrupted copy. If it stays, the creation fails.
+        let _ = unlinkat(to.as_fd(), name.as_c_str(), UnlinkatFlags::NoRemoveDir);
         let mut bytes = path.to_bytes().to_vec();
         if !bytes.is_empty() {
             bytes.push(b'/');
@@ -122,7 +155,10 @@ fn copy_entry(
     match status.st_mode & libc::S_IFMT {
         libc::S_IFDIR => {
             let source = open_below(from, name, OFlag::O_RDONLY | OFlag::O_DIRECTORY, Mode::empty())?;
-            mkdirat(to.as_fd(), name, Mode::from_bits_truncate(0o700))?;
+            match mkdirat(to.as_fd(), name, Mode::from_bits_truncate(0o700)) {
+                Err(nix::errno::Errno::EEXIST) => {}
+                result => result?,
+            }
             let target = open_below(to, name, OFlag::O_RDONLY | OFlag::O_DIRECTORY, Mode::empty())?;
             copy_entries(&source, &target, top, below, copied)?;
             copy_attributes(status, &source, &target)
@@ -233,6 +269,38 @@ mod tests {
         fs::write(from.join("late"), "").unwrap();
         fill(open(&from).as_fd(), open(&to).as_fd(), Attributes::Taken).unwrap();
         assert!(!to.join("late").exists());
+    }
+
+    #[test]
+    fn a_copy_is_awaited_and_completed_if_it_was_interrupted() {
+        let (from, to) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let (from, to) = (from.path(), to.path());
+        for (root, name, text) in
+            [(from, "a/cut", "whole"), (from, "b", "late"), (to, "a/cut", "wh"), (to, "own", "own")]
+        {
+            fs::create_dir_all(root.join("a")).unwrap();
+            fs::write(root.join(name), text).unwrap();
+        }
+        let marker = lock_marker(&open(to)).unwrap();
+        marker.set_len(1).unwrap();
+        std::thread::scope(|scope| {
+            let second = scope.spawn(|| fill(open(from).as_fd(), open(to).as_fd(), Attributes::Taken).unwrap());
+            let waiter = format!(":{} ", marker.metadata().unwrap().ino());
+            let is_waiting = |line: &str| line.contains("->") && line.contains(&waiter);
+            while !fs::read_to_string("/proc/locks").unwrap().lines().any(is_waiting) {
+                assert!(!second.is_finished(), "it has not waited");
+                std::thread::yield_now();
+            }
+            drop(marker);
+        });
+        let read = |name| fs::read_to_string(to.join(name)).unwrap();
+        assert_eq!(["a/cut", "b", "own"].map(read), ["whole", "late", "own"]);
+        assert_eq!(fs::read_dir(to).unwrap().count(), 3);
+        // A marker of a process that lost the race for an empty volume.
+        fs::write(to.join("b"), "changed").unwrap();
+        drop(lock_marker(&open(to)).unwrap());
+        fill(open(from).as_fd(), open(to).as_fd(), Attributes::Taken).unwrap();
+        assert_eq!((read("b").as_str(), fs::read_dir(to).unwrap().count()), ("changed", 3));
     }
 
     #[test]
