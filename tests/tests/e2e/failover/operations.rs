@@ -319,6 +319,9 @@ fn a_docker_client_on_a_former_holder_neither_gets_an_empty_volume_nor_prunes_th
     let image = site.cluster.tasks("shop/orders")[0]["image"].as_str().unwrap().to_owned();
     let ran = on_holder(&["run", "--name", "side", "-v", "shop_orders:/data", &image, "true"]);
     assert!(ran.status.success(), "{}", text(&ran));
+    let always =
+        ["run", "-d", "--name", "always", "--restart", "always", "-v", "shop_orders:/data", &image, "sleep", "999"];
+    assert!(on_holder(&always).status.success());
     site.cluster.dev(&["kill", &holder]);
     site.wait_for_commit(&service, |host| host == standby);
     site.cluster.dev(&["restart", &holder]);
@@ -327,6 +330,10 @@ fn a_docker_client_on_a_former_holder_neither_gets_an_empty_volume_nor_prunes_th
         Some(volumes()).filter(|names| names.contains("shop_orders.superseded-")).ok_or(())
     });
 
+    site.cluster.wait("a rejected restart", || {
+        let state = text(&on_holder(&["inspect", "-f", "{{json .State}}", "always"]));
+        state.contains("continues on another host").then_some(()).ok_or(state)
+    });
     for words in [&["start", "side"][..], &["cp", "side:/data", "-"]] {
         let output = on_holder(words);
         assert!(!output.status.success() && text(&output).contains("continues on another host"), "{}", text(&output));
