@@ -170,6 +170,24 @@ impl View {
         self.owners
     }
 
+    /// Makes the files durable that were extracted into the directory at this canonical path, as far as they are in volumes.
+    pub fn sync_mounts(&self, root: BorrowedFd<'_>, directory: &[u8]) -> io::Result<()> {
+        let extracted = String::from_utf8_lossy(directory);
+        let is_reached = |mount: &&ViewMount| {
+            path::is_within(directory, &mount.target)
+                || path::is_within(mount.target.trim_matches('/').as_bytes(), &extracted)
+        };
+        // Volumes are mapped. The other mounts are of the host, or files of the engine.
+        for mount in self.mounts.iter().filter(|mount| mount.mapped && !mount.read_only).filter(is_reached) {
+            let (flags, links) = (libc::O_RDONLY | libc::O_DIRECTORY, stack_shim::root_path::Links::Follow);
+            match stack_shim::root_path::open(root, &mount.target, flags, links) {
+                Err(error) if error.kind() == io::ErrorKind::NotADirectory => {}
+                opened => nix::unistd::syncfs(opened?)?,
+            }
+        }
+        Ok(())
+    }
+
     /// Checks that the container could write to the directory at this canonical path.
     pub fn check_writable(&self, directory: &[u8], read_only_root: bool) -> Result<(), CopyError> {
         let innermost = self.mounts.iter().rev().find(|mount| path::is_within(directory, &mount.target));

@@ -158,7 +158,7 @@ impl Files<'_> {
                 false => None,
             };
             let extraction = Extraction {
-                directory,
+                directory: directory.clone(),
                 owner,
                 keeps_kinds: options.keeps_kinds,
                 keeps_directories: false,
@@ -169,6 +169,7 @@ impl Files<'_> {
             let root = root.try_clone_to_owned().map_err(|source| path_error(&container, "/", source))?;
             let plain = decoder(&mut reader).map_err(|_| CopyError::Broken)?;
             extract(&mut TarReader::new(plain), root, UnpackLimits::default(), extraction)?;
+            view.sync_mounts(view.root()?, &directory).map_err(|source| path_error(&container, &path, source))?;
             crash_point!("copy.extracted");
             Ok(())
         };
