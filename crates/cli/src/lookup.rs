@@ -10,7 +10,7 @@ use stack_api::{Client, ClientError, ErrorCode};
 use crate::output;
 use crate::request::QUICK;
 
-const RETRY_INTERVAL: Duration = Duration::from_millis(250);
+pub const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
 fn is_not_found(error: &ClientError) -> bool {
     error.refused().is_some_and(|body| body.code == ErrorCode::NotFound)

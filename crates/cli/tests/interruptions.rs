@@ -1,4 +1,4 @@
-//! Backups and restores that do not complete, with a mock of the daemon.
+//! Backups, restores and pushes that are interrupted, with a mock of the daemon.
 
 #![allow(clippy::unwrap_used, reason = "a test")]
 
@@ -9,6 +9,8 @@ use std::process::{Child, Command, Stdio};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use serde_json::json;
+use stack_model::Digest;
 use tempfile::TempDir;
 
 /// A running command whose request has arrived.
@@ -102,4 +104,50 @@ fn a_broken_restore_says_what_became_of_the_data() {
     assert_eq!(&last_chunk, b"0\r\n\r\n");
     let message = restore.break_connection();
     assert!(message.trim_end().ends_with("; volume `rows` is either unchanged or completely restored"), "{message}");
+}
+
+#[test]
+fn a_push_outlasts_an_election() {
+    let config = r#"{"architecture":"amd64","os":"linux","rootfs":{"type":"layers","diff_ids":[]}}"#;
+    let descriptor = |kind: &str, text: &str| {
+        let kind = format!("application/vnd.oci.image.{kind}.v1+json");
+        json!({"mediaType": kind, "digest": Digest::of(text.as_bytes()), "size": text.len()})
+    };
+    let kind = "application/vnd.oci.image.manifest.v1+json";
+    let manifest = json!({"schemaVersion": 2, "mediaType": kind, "config": descriptor("config", config), "layers": []})
+        .to_string();
+    let index = json!({"schemaVersion": 2, "manifests": [descriptor("manifest", &manifest)]}).to_string();
+    let directory = TempDir::new().unwrap();
+    let (archive, socket) = (directory.path().join("image.tar"), directory.path().join("socket"));
+    let mut builder = tar::Builder::new(std::fs::File::create(&archive).unwrap());
+    let blob = |text: &str| format!("blobs/sha256/{}", Digest::of(text.as_bytes()).hex());
+    let layout = [("oci-layout".to_owned(), r#"{"imageLayoutVersion":"1.0.0"}"#), ("index.json".to_owned(), &index)];
+    for (name, text) in layout.into_iter().chain([(blob(&manifest), &*manifest), (blob(config), config)]) {
+        let mut header = tar::Header::new_ustar();
+        header.set_size(text.len() as u64);
+        builder.append_data(&mut header, name, text.as_bytes()).unwrap();
+    }
+    builder.finish().unwrap();
+
+    let (listener, (sender, methods)) = (UnixListener::bind(&socket).unwrap(), std::sync::mpsc::channel());
+    std::thread::spawn(move || {
+        let mut statuses = [503, 200, 503, 201].into_iter();
+        for connection in listener.incoming() {
+            let (mut connection, mut head) = (BufReader::new(connection.unwrap()), String::new());
+            while connection.read_line(&mut head).unwrap() > 2 {}
+            let status = if head.contains(" /v2/") { statuses.next().unwrap() } else { 404 };
+            if head.starts_with("PUT") {
+                connection.read_exact(&mut vec![0; manifest.len()]).unwrap();
+            }
+            sender.send((head.split(' ').next().unwrap().to_owned(), status)).unwrap();
+            let _ =
+                write!(connection.get_mut(), "HTTP/1.1 {status} \r\nconnection: close\r\ncontent-length: 0\r\n\r\n");
+        }
+    });
+    let mut push = Command::new(env!("CARGO_BIN_EXE_stack"));
+    push.arg("--socket").arg(&socket).args(["image", "push", "web:1", "--input"]).arg(&archive);
+    let output = push.env("HOME", directory.path()).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    let methods: Vec<_> = methods.try_iter().filter(|(_, status)| *status != 404).map(|(method, _)| method).collect();
+    assert_eq!(methods, ["HEAD", "HEAD", "PUT", "PUT"]);
 }

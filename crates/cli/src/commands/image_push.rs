@@ -15,7 +15,9 @@ use tokio_util::io::ReaderStream;
 use crate::commands::image::{archive, reopen, unnamed_file};
 use crate::commands::transfers::Transfers;
 use crate::failure::{ExitCode, Failure};
+use crate::lookup::RETRY_INTERVAL;
 use crate::output;
+use crate::request::QUICK;
 
 /// The sockets of container engines, in the order to try them.
 const SOCKETS: [&str; 2] = ["/var/run/docker.sock", "/run/stack/docker.sock"];
@@ -138,6 +140,19 @@ async fn save(name: &str) -> Result<std::fs::File, Failure> {
     Ok(file)
 }
 
+/// Repeats an idempotent step across an election or the restart of a controller.
+async fn retry<T, F: Future<Output = Result<T, Failure>>>(step: impl Fn() -> F) -> Result<T, Failure> {
+    let mut deadline = None;
+    loop {
+        let result = step().await;
+        let is_transient = result.as_ref().is_err_and(|failure| failure.code == ExitCode::Unreachable);
+        if !is_transient || Instant::now() > *deadline.get_or_insert_with(|| Instant::now() + QUICK) {
+            return result;
+        }
+        tokio::time::sleep(RETRY_INTERVAL).await;
+    }
+}
+
 struct Push<'a> {
     client: &'a Client,
     layout: &'a Layout,
@@ -162,7 +177,13 @@ impl Push<'_> {
         let reason = serde_json::from_str::<serde_json::Value>(&text).ok();
         let reason =
             reason.as_ref().and_then(|body| body["errors"][0]["message"].as_str().or_else(|| body["message"].as_str()));
-        Err(fail(format!("the cluster rejected the image: {}", reason.unwrap_or(status.as_str()))))
+        let reason = reason.map_or_else(|| status.to_string(), str::to_owned);
+        Err(if status == StatusCode::SERVICE_UNAVAILABLE {
+            Failure::new(ExitCode::Unreachable, format!("the cluster's registry is unavailable: {reason}"))
+                .with_hint("`stack status` shows whether the cluster has a leader")
+        } else {
+            fail(format!("the cluster rejected the image: {reason}"))
+        })
     }
 
     /// Uploads a blob unless the cluster has it. Returns the number of bytes sent.
@@ -217,7 +238,7 @@ impl Push<'_> {
             return Ok(None);
         }
         for blob in summary.blobs.keys() {
-            sent += self.blob(blob).await?;
+            sent += retry(|| self.blob(blob)).await?;
         }
         let mut headers = HeaderMap::new();
         if let Ok(kind) = HeaderValue::from_str(&summary.media_type) {
@@ -241,7 +262,7 @@ impl Push<'_> {
     /// Returns whether enough hosts have a copy. The cluster waits a while for that before it responds.
     async fn put_manifest(&self, target: &str, headers: &HeaderMap, text: &[u8]) -> Result<bool, Failure> {
         let path = format!("/v2/{}/manifests/{target}", self.repository);
-        let response = self.ask(Method::PUT, &path, headers.clone(), text.to_vec().into()).await?;
+        let response = retry(|| self.ask(Method::PUT, &path, headers.clone(), text.to_vec().into())).await?;
         match response.status() {
             StatusCode::CREATED => Ok(!response.headers().contains_key(header::WARNING)),
             status => Err(fail(format!("the cluster responded with {status} to the manifest upload"))),
