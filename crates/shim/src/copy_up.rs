@@ -8,7 +8,8 @@ use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 
 use nix::dir::{Dir, Type};
-use nix::fcntl::{AtFlags, OFlag, openat, readlinkat};
+use nix::errno::Errno;
+use nix::fcntl::{AtFlags, OFlag, openat, readlinkat, renameat};
 use nix::sys::stat::{FileStat, Mode, SFlag, UtimensatFlags, fstat, fstatat, mkdirat, mknodat, utimensat};
 use nix::sys::time::TimeSpec;
 use nix::unistd::{UnlinkatFlags, fchownat, fsync, linkat, symlinkat, syncfs, unlinkat};
@@ -18,8 +19,12 @@ use crate::root_path::{self, Links};
 /// Hard-linked files that were already copied: maps (device, inode) to the path under the destination.
 type Copied = HashMap<(u64, u64), CString>;
 
-/// In a volume while it is filled, and locked meanwhile. It has a length once the copy has begun.
+/// In a volume while it is filled, and locked meanwhile. Its length is the phase: 0, [`COPYING`] or [`MOVING`].
 const MARKER: &CStr = c".stack-copy-up";
+/// Holds the copy until it is whole, so that any other file of the volume is whole too, or a container's.
+const STAGING: &CStr = c".stack-copy-up.files";
+const COPYING: u64 = 1;
+const MOVING: u64 = 2;
 
 /// The initial mode of a new volume's directory.
 const INITIAL_MODE: u32 = 0o755;
@@ -72,15 +77,23 @@ fn lock_marker(volume: &OwnedFd) -> io::Result<File> {
     marker.lock().map(|()| marker)
 }
 
-/// Removes only what the image has too, because a container with `nocopy` may have written to the volume.
 fn copy_marked(from: &OwnedFd, status: &FileStat, to: &OwnedFd, marker: &File) -> io::Result<()> {
+    let (phase, enter) = (marker.metadata()?.len(), |phase| marker.set_len(phase).and_then(|()| marker.sync_all()));
     // Another process may have made its whole copy before this marker was created.
-    let is_needed = marker.metadata()?.len() > 0 || names(to)?.len() == 1;
-    if is_needed {
-        marker.set_len(1).and_then(|()| marker.sync_all())?;
-        copy_entries(from, to, to, c"", &mut Copied::new())?;
-        copy_attributes(status, from, to)?;
+    let is_needed = phase > 0 || names(to)?.len() == 1;
+    if is_needed && phase < MOVING {
+        enter(COPYING)?;
+        remove_tree(to, STAGING)?;
+        mkdirat(to.as_fd(), STAGING, Mode::from_bits_truncate(0o700))?;
+        let staging = open_directory(to, STAGING)?;
+        copy_entries(from, &staging, &staging, c"", &mut Copied::new())?;
         syncfs(to.as_fd())?;
+        enter(MOVING)?;
+    }
+    if is_needed {
+        move_staged(to)?;
+        copy_attributes(status, from, to)?;
+        fsync(to.as_fd())?;
     }
     unlinkat(to.as_fd(), MARKER, UnlinkatFlags::NoRemoveDir)?;
     if is_needed {
@@ -89,6 +102,34 @@ fn copy_marked(from: &OwnedFd, status: &FileStat, to: &OwnedFd, marker: &File) -
     }
     // After a power cut, the marker would undo the container's changes.
     Ok(fsync(to.as_fd())?)
+}
+
+/// Replaces nothing, because a container with `nocopy` may have written to the volume.
+fn move_staged(volume: &OwnedFd) -> io::Result<()> {
+    let staging = match open_directory(volume, STAGING) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        opened => opened?,
+    };
+    for (name, _) in names(&staging)? {
+        let name = name.as_c_str();
+        // NFS lacks `RENAME_NOREPLACE`.
+        match fstatat(volume.as_fd(), name, AtFlags::AT_SYMLINK_NOFOLLOW) {
+            Err(Errno::ENOENT) => renameat(staging.as_fd(), name, volume.as_fd(), name)?,
+            found => drop(found?),
+        }
+    }
+    remove_tree(volume, STAGING)
+}
+
+fn remove_tree(parent: &OwnedFd, name: &CStr) -> io::Result<()> {
+    match unlinkat(parent.as_fd(), name, UnlinkatFlags::NoRemoveDir) {
+        Err(Errno::EISDIR) => {}
+        Err(Errno::ENOENT) => return Ok(()),
+        result => return Ok(result?),
+    }
+    let directory = open_directory(parent, name)?;
+    names(&directory)?.iter().try_for_each(|(entry, _)| remove_tree(&directory, entry))?;
+    Ok(unlinkat(parent.as_fd(), name, UnlinkatFlags::RemoveDir)?)
 }
 
 /// Like [`fill`], from a path in an image. Does nothing if the path is not a directory.
@@ -119,11 +160,13 @@ fn open_below(directory: &OwnedFd, name: &CStr, flags: OFlag, mode: Mode) -> io:
     Ok(openat(directory.as_fd(), name, flags | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC, mode)?)
 }
 
+fn open_directory(parent: &OwnedFd, name: &CStr) -> io::Result<OwnedFd> {
+    open_below(parent, name, OFlag::O_RDONLY | OFlag::O_DIRECTORY, Mode::empty())
+}
+
 fn copy_entries(from: &OwnedFd, to: &OwnedFd, top: &OwnedFd, path: &CStr, copied: &mut Copied) -> io::Result<()> {
-    for (name, _) in names(from)?.into_iter().filter(|(name, _)| !path.is_empty() || **name != *MARKER) {
+    for (name, _) in names(from)? {
         let status = fstatat(from.as_fd(), name.as_c_str(), AtFlags::AT_SYMLINK_NOFOLLOW)?;
-        // Of an interrupted copy. If it stays, the creation fails.
-        let _ = unlinkat(to.as_fd(), name.as_c_str(), UnlinkatFlags::NoRemoveDir);
         let mut bytes = path.to_bytes().to_vec();
         if !bytes.is_empty() {
             bytes.push(b'/');
@@ -154,12 +197,9 @@ fn copy_entry(
     let mode = Mode::from_bits_truncate(status.st_mode & 0o7777);
     match status.st_mode & libc::S_IFMT {
         libc::S_IFDIR => {
-            let source = open_below(from, name, OFlag::O_RDONLY | OFlag::O_DIRECTORY, Mode::empty())?;
-            match mkdirat(to.as_fd(), name, Mode::from_bits_truncate(0o700)) {
-                Err(nix::errno::Errno::EEXIST) => {}
-                result => result?,
-            }
-            let target = open_below(to, name, OFlag::O_RDONLY | OFlag::O_DIRECTORY, Mode::empty())?;
+            let source = open_directory(from, name)?;
+            mkdirat(to.as_fd(), name, Mode::from_bits_truncate(0o700))?;
+            let target = open_directory(to, name)?;
             copy_entries(&source, &target, top, below, copied)?;
             copy_attributes(status, &source, &target)
         }
@@ -239,11 +279,19 @@ fn copy_extended(from: &OwnedFd, to: &OwnedFd) -> io::Result<()> {
 mod tests {
     use std::fs;
     use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
+    use std::time::{Duration, Instant};
 
     use super::*;
 
     fn open(path: &std::path::Path) -> OwnedFd {
         File::open(path).unwrap().into()
+    }
+
+    fn write(root: &std::path::Path, files: &[(&str, &str)]) {
+        for (name, text) in files {
+            fs::create_dir_all(root.join(name).parent().unwrap()).unwrap();
+            fs::write(root.join(name), text).unwrap();
+        }
     }
 
     #[test]
@@ -275,21 +323,18 @@ mod tests {
     fn a_copy_is_awaited_and_completed_if_it_was_interrupted() {
         let (from, to) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let (from, to) = (from.path(), to.path());
-        for (root, name, text) in
-            [(from, "a/cut", "whole"), (from, "b", "late"), (to, "a/cut", "wh"), (to, "own", "own")]
-        {
-            fs::create_dir_all(root.join("a")).unwrap();
-            fs::write(root.join(name), text).unwrap();
-        }
+        write(from, &[("a/cut", "whole"), ("b", "late"), ("own", "of the image")]);
+        write(to, &[(".stack-copy-up.files/a/cut", "wh"), ("own", "own")]);
         let marker = lock_marker(&open(to)).unwrap();
-        marker.set_len(1).unwrap();
+        marker.set_len(COPYING).unwrap();
         std::thread::scope(|scope| {
             let second = scope.spawn(|| fill(open(from).as_fd(), open(to).as_fd(), Attributes::Taken).unwrap());
             let waiter = format!(":{} ", marker.metadata().unwrap().ino());
             let is_waiting = |line: &str| line.contains("->") && line.contains(&waiter);
+            let deadline = Instant::now() + Duration::from_secs(60);
             while !fs::read_to_string("/proc/locks").unwrap().lines().any(is_waiting) {
-                assert!(!second.is_finished(), "it has not waited");
-                std::thread::yield_now();
+                assert!(!second.is_finished() && Instant::now() < deadline, "it has not waited");
+                std::thread::sleep(Duration::from_millis(1));
             }
             drop(marker);
         });
@@ -301,6 +346,18 @@ mod tests {
         drop(lock_marker(&open(to)).unwrap());
         fill(open(from).as_fd(), open(to).as_fd(), Attributes::Taken).unwrap();
         assert_eq!((read("b").as_str(), fs::read_dir(to).unwrap().count()), ("changed", 3));
+    }
+
+    #[test]
+    fn an_interrupted_move_restores_no_file_that_was_deleted_meanwhile() {
+        let (from, to) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let (from, to) = (from.path(), to.path());
+        write(from, &[("deleted", ""), ("staged/file", "whole")]);
+        write(to, &[(".stack-copy-up.files/staged/file", "whole")]);
+        lock_marker(&open(to)).unwrap().set_len(MOVING).unwrap();
+        fill(open(from).as_fd(), open(to).as_fd(), Attributes::Taken).unwrap();
+        assert_eq!(fs::read_to_string(to.join("staged/file")).unwrap(), "whole");
+        assert_eq!(fs::read_dir(to).unwrap().count(), 1);
     }
 
     #[test]
