@@ -177,7 +177,7 @@ impl View {
             path::is_within(directory, &mount.target)
                 || path::is_within(mount.target.trim_matches('/').as_bytes(), &extracted)
         };
-        // Volumes are mapped. The other mounts are of the host, or files of the engine.
+        // All volumes are mapped. `syncfs` on any other mount could flush a whole disk of the host.
         for mount in self.mounts.iter().filter(|mount| mount.mapped && !mount.read_only).filter(is_reached) {
             let (flags, links) = (libc::O_RDONLY | libc::O_DIRECTORY, stack_shim::root_path::Links::Follow);
             match stack_shim::root_path::open(root, &mount.target, flags, links) {

@@ -288,6 +288,26 @@ fn a_file_that_was_never_synced_reaches_the_copy_within_seconds() {
 }
 
 #[test]
+fn a_file_survives_a_power_cut_once_cp_has_returned() {
+    let service = Service::file("plain", "null");
+    let site = Run::new(vec![service.clone()], 1).site;
+    // The `fsync` of a writer could save the file by chance.
+    site.deploy(std::slice::from_ref(&service), |file| {
+        file["services"]["plain"]["command"] = serde_json::json!(["sleep", "1000"]);
+    });
+    let host = site.volume(&service)["nodes"][0].as_str().unwrap().to_owned();
+    site.cluster.stack_ok(&["cp", &site.cluster.file("upload", "picture"), "shop/plain:/data/upload"]);
+    site.cut_power(&[&host]);
+    site.restore_power(&host);
+    let content = site.cluster.wait("the task", || {
+        let output = site.cluster.stack(&["exec", &service.key(), "sh", "-c", "cat /data/upload; true"]);
+        if output.status.success() { Ok(text(&output)) } else { Err(text(&output)) }
+    });
+    assert!(content.contains("picture"), "{content}");
+    site.cluster.down();
+}
+
+#[test]
 fn databases_survive_with_the_default_journal_of_sqlite() {
     let mut run = Run::new(vec![Service { name: "lite", database: Database::DefaultSqlite, standby: SYNC }], 1);
     (0..4).for_each(|_| run.play(Fault::LostHolder, 0));
