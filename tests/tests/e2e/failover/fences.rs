@@ -157,15 +157,14 @@ fn an_old_copy_waits_for_a_user_and_a_lost_standby_is_recorded() {
 
     site.cluster.dev(&["kill", "node5"]);
     site.wait_for_status("volume shop_orders is unprotected");
-    outlast_a_lease(&site, &services, uptime());
+    // Together longer than `max_loss`.
+    (0..2).for_each(|_| outlast_a_lease(&site, &services, uptime()));
 
     // The standby host lacks those rows.
     site.cluster.dev(&["kill", "node4"]);
     site.wait_for_status("volume shop_orders does not fail over");
     site.cluster.dev(&["restart", "node5"]);
-    site.cluster.wait("the standby host", || {
-        Some(text(&site.cluster.stack(&["status"]))).filter(|status| !status.contains("node5")).ok_or(())
-    });
+    crate::storage::wait_for_readiness(&site.cluster, "node5", "ready");
     for service in &services {
         site.wait_for_status(&format!("volume {} does not fail over", service.volume()));
         assert!(crate::standby::promote(&site.cluster, &service.volume()).contains("may be lost"));
