@@ -71,6 +71,13 @@ pub fn fill(from: BorrowedFd<'_>, to: BorrowedFd<'_>, attributes: Attributes) ->
     }
 }
 
+/// Waits while another process fills a volume.
+pub fn wait(volume: BorrowedFd<'_>) -> io::Result<()> {
+    let flags = OFlag::O_RDONLY | OFlag::O_NONBLOCK | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
+    // Storage that denies the lookup is not being filled either.
+    openat(volume, MARKER, flags, Mode::empty()).map_or(Ok(()), |marker| File::from(marker).lock_shared())
+}
+
 fn lock_marker(volume: &OwnedFd) -> io::Result<File> {
     let flags = OFlag::O_RDWR | OFlag::O_CREAT | OFlag::O_NONBLOCK;
     let marker = File::from(open_below(volume, MARKER, flags, Mode::from_bits_truncate(0o600))?);
@@ -91,7 +98,11 @@ fn copy_marked(from: &OwnedFd, status: &FileStat, to: &OwnedFd, marker: &File) -
         enter(MOVING)?;
     }
     if is_needed {
-        move_staged(to)?;
+        match open_directory(to, STAGING) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            staging => merge(&staging?, to)?,
+        }
+        remove_tree(to, STAGING)?;
         copy_attributes(status, from, to)?;
         fsync(to.as_fd())?;
     }
@@ -104,21 +115,27 @@ fn copy_marked(from: &OwnedFd, status: &FileStat, to: &OwnedFd, marker: &File) -
     Ok(fsync(to.as_fd())?)
 }
 
-/// Replaces nothing, because a container with `nocopy` may have written to the volume.
-fn move_staged(volume: &OwnedFd) -> io::Result<()> {
-    let staging = match open_directory(volume, STAGING) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        opened => opened?,
-    };
-    for (name, _) in names(&staging)? {
+/// Moves the entries of a directory into another. It replaces none, because a container with `nocopy` may have written there.
+fn merge(from: &OwnedFd, to: &OwnedFd) -> io::Result<()> {
+    let is_directory = |status: &FileStat| status.st_mode & libc::S_IFMT == libc::S_IFDIR;
+    for (name, _) in names(from)? {
         let name = name.as_c_str();
         // NFS lacks `RENAME_NOREPLACE`.
-        match fstatat(volume.as_fd(), name, AtFlags::AT_SYMLINK_NOFOLLOW) {
-            Err(Errno::ENOENT) => renameat(staging.as_fd(), name, volume.as_fd(), name)?,
-            found => drop(found?),
+        let present = match fstatat(to.as_fd(), name, AtFlags::AT_SYMLINK_NOFOLLOW) {
+            Err(Errno::ENOENT) => {
+                renameat(from.as_fd(), name, to.as_fd(), name)?;
+                continue;
+            }
+            present => present?,
+        };
+        let status = fstatat(from.as_fd(), name, AtFlags::AT_SYMLINK_NOFOLLOW)?;
+        if is_directory(&status) && is_directory(&present) {
+            let (source, target) = (open_directory(from, name)?, open_directory(to, name)?);
+            merge(&source, &target)?;
+            copy_attributes(&status, &source, &target)?;
         }
     }
-    remove_tree(volume, STAGING)
+    Ok(())
 }
 
 fn remove_tree(parent: &OwnedFd, name: &CStr) -> io::Result<()> {
@@ -324,7 +341,7 @@ mod tests {
         let (from, to) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let (from, to) = (from.path(), to.path());
         write(from, &[("a/cut", "whole"), ("b", "late"), ("own", "of the image")]);
-        write(to, &[(".stack-copy-up.files/a/cut", "wh"), ("own", "own")]);
+        write(to, &[(".stack-copy-up.files/a/cut", "wh"), ("own", "own"), ("a/own", "own")]);
         let marker = lock_marker(&open(to)).unwrap();
         marker.set_len(COPYING).unwrap();
         std::thread::scope(|scope| {
@@ -339,7 +356,7 @@ mod tests {
             drop(marker);
         });
         let read = |name| fs::read_to_string(to.join(name)).unwrap();
-        assert_eq!(["a/cut", "b", "own"].map(read), ["whole", "late", "own"]);
+        assert_eq!(["a/cut", "b", "own", "a/own"].map(read), ["whole", "late", "own", "own"]);
         assert_eq!(fs::read_dir(to).unwrap().count(), 3);
         // A marker of a process that lost the race for an empty volume.
         fs::write(to.join("b"), "changed").unwrap();

@@ -186,6 +186,8 @@ pub fn populate_root(root: BorrowedFd<'_>, launch: &Launch, sources: Vec<Option<
             }
             copy_up::fill_from(root, &mount.target, tree.as_fd(), attributes_of_volumes(launch))
                 .during(|| format!("copy the image's {} into the new volume", mount.target))?;
+        } else if let (MountSource::Bind { mapped: true, .. }, Some(Source { tree, .. })) = (&mount.source, source) {
+            copy_up::wait(tree.as_fd()).during(|| format!("wait until the volume at {} is filled", mount.target))?;
         }
     }
     let mut read_only = Vec::new();

@@ -97,8 +97,15 @@ fn prepare_sources(root: BorrowedFd<'_>, launch: &Launch, runtime: &OciRuntime) 
         if let Some(place) = &staged {
             mounts::stage(mount, place)?;
         }
-        let MountSource::Bind { path, copy_up: true, .. } = &mount.source else { continue };
+        let MountSource::Bind { path, copy_up: is_filled, mapped, .. } = &mount.source else { continue };
         let path = staged.as_ref().unwrap_or(path);
+        if !is_filled {
+            if *mapped && path.is_dir() {
+                let step = || format!("wait until the volume at {} is filled", mount.target);
+                copy_up::wait(File::open(path).during(step)?.as_fd()).during(step)?;
+            }
+            continue;
+        }
         let step = || format!("copy the image's files at {} into the volume", mount.target);
         let from = match root_path::open(root, &mount.target, libc::O_PATH, Links::Follow) {
             Ok(from) => from,
