@@ -50,7 +50,7 @@ pub use volume_data::{Consistency, Form, PausedVolumes};
 use std::collections::{BTreeMap, HashMap};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -163,6 +163,8 @@ struct Slot {
     writing: watch::Sender<bool>,
     /// Clients that attached before the container started.
     waiting: Waiting,
+    /// Its start has yet to read the deadline of its lease, so it will find the newest one.
+    awaits_lease: AtomicBool,
     /// Copies in progress.
     copies: Copies,
     /// Read-locked during a restart, so that its stop phase does not trigger auto-removal.
@@ -214,6 +216,7 @@ impl Slot {
             state: watch::channel(state).0,
             writing: watch::channel(running).0,
             waiting: Waiting::default(),
+            awaits_lease: AtomicBool::new(false),
             copies: Copies::default(),
             restarts: Arc::default(),
             log_names: Arc::default(),
@@ -521,6 +524,7 @@ impl Engine {
         record.stopped = false;
         record.state = RecordedState::Started;
         slot.data.lock().restarted_after = last_exit.filter(|_| again);
+        slot.awaits_lease.store(true, Ordering::SeqCst);
         slot.set(ContainerState::Starting);
         if let Some(pending) = slot.data.lock().pending.take() {
             pending.abort();
@@ -600,7 +604,11 @@ impl Engine {
         crash_point!("start.recorded");
         slot.data.lock().record = Arc::new(record.clone());
         phases.done("record");
-        let launched = self.inner.launcher.execute(record, prepared, &slot.waiting, notes, &mut phases).await?;
+        let launched = self
+            .inner
+            .launcher
+            .execute(record, prepared, &slot.waiting, &slot.awaits_lease, notes, &mut phases)
+            .await?;
         tracing::debug!(container = %id, microseconds = %phases, "started");
         let shim = Shim::connect(&self.inner.launcher.run_directory(&id)).await;
         match shim {

@@ -10,6 +10,7 @@ use std::io;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
 use stack_faults::full_text;
@@ -176,6 +177,7 @@ impl Launcher {
         record: &Record,
         prepared: Prepared,
         waiting: &Waiting,
+        awaits_lease: &AtomicBool,
         notes: &mut Vec<String>,
         phases: &mut Phases,
     ) -> Result<Launched, StartError> {
@@ -235,6 +237,7 @@ impl Launcher {
         crash_point!("start.network_files");
         // Connect clients before the program produces any output.
         waiting.connect(run.clone()).await;
+        awaits_lease.store(false, Ordering::SeqCst);
         let is_leased = self.give_lease(record, &mut conversation).await?;
         match conversation.ask(&Request::Start).await.map_err(failed("query its shim"))? {
             Some(Response::State(State::Running { pid, started_at })) => {

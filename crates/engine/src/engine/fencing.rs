@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::io;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use stack_shim::protocol::{Freezer, Request, Response, boot_time};
@@ -78,6 +79,8 @@ impl Engine {
         let names = self.inner.launcher.leasable_volumes(&record);
         let fence = slot.data.lock().fence;
         let until = match (self.volumes().lease_of(&names), fence) {
+            // Filling a volume from the image can take minutes, and must not delay the protection of the volume.
+            _ if state == ContainerState::Starting && slot.awaits_lease.load(Ordering::SeqCst) => return None,
             // It may be getting a lease that has ended since.
             _ if state == ContainerState::Starting => return Some(names),
             (None, Fence::None) => return None,

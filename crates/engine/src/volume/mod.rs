@@ -166,7 +166,7 @@ pub enum VolumeError {
     Kept { name: String },
     #[error("volume `{name}` is being read, restored or moved: try again later")]
     Busy { name: String },
-    #[error("volume `{name}` has no lease: this host reaches neither the leader nor the host of its standby copy")]
+    #[error("volume `{name}` is waiting for a lease from the leader or from the host of its standby copy")]
     NoLease { name: String },
     #[error("the image of volume `{name}` is not mounted yet: `stack volume ls` shows why")]
     NotMounted { name: String },

@@ -1,7 +1,8 @@
-//! Pauses for readers of a volume, also when the engine dies or hangs.
+//! Containers that wait for another user of their volume, also when the engine dies or hangs.
 
 #![allow(clippy::unwrap_used, reason = "a panic is how a test fails, in its helpers too")]
 
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 use std::time::Duration;
@@ -195,5 +196,30 @@ fn a_copy_fails_if_a_user_has_resumed_the_container_meanwhile() {
             assert!(matches!(paused.resume().await, Err(VolumeDataError::Resumed)));
             assert!(is_paused(&host.engine, &id));
         }
+    });
+}
+
+#[test]
+fn a_start_waits_for_the_filling_of_its_volume_and_delays_no_lease() {
+    with_host("filling", async |host| {
+        let directory = Rows::of(&host.root, "rows").0.with_file_name("");
+        let source = ContainerMountSource::Volume { name: Some("rows".to_owned()), no_copy: true, subpath: None };
+        let mounts = vec![ContainerMount { target: "/data".to_owned(), read_only: false, relabel: None, source }];
+        let config = ContainerConfig { mounts, ..shell("echo >/data/rows") };
+        assert_eq!(host.run("first", config.clone()).await.0, 0);
+        let id = host.engine.create(None, config).await.unwrap();
+        let marker = std::fs::File::create(directory.join(".stack-copy-up")).unwrap();
+        marker.lock().unwrap();
+        host.engine.volumes().set_leases([("rows".to_owned(), Some(u64::MAX))].into());
+        let meanwhile = async {
+            let waiter = format!(":{} ", marker.metadata().unwrap().ino());
+            let is_waiting = |line: &str| line.contains("->") && line.contains(&waiter);
+            until("it waits", || std::fs::read_to_string("/proc/locks").unwrap().lines().any(is_waiting)).await;
+            assert_eq!(host.engine.enforce_leases().await, ([].into(), false));
+            host.engine.volumes().set_leases([("rows".to_owned(), Some(0))].into());
+            marker.unlock().unwrap();
+        };
+        let (started, ()) = tokio::join!(host.engine.start(&id), meanwhile);
+        assert!(format!("{started:?}").contains("NoLease"), "{started:?}");
     });
 }
