@@ -72,6 +72,24 @@ fn stop_and_rm_name_the_host_that_may_still_run_a_task() {
 }
 
 #[test]
+fn a_task_that_was_lost_in_an_earlier_outage_causes_no_warning() {
+    let cluster = failover_cluster(3, 1, &[]);
+    deploy(&cluster, &[("web", "deploy: {placement: {constraints: [node.role == worker]}}")]);
+    let host = host_of(&cluster, "shop/web");
+    for (command, readiness) in [("kill", "down"), ("restart", "ready"), ("kill", "down")] {
+        cluster.dev(&[command, &host]);
+        wait_for_readiness(&cluster, &host, readiness);
+        cluster.wait("the other host", || {
+            let tasks = cluster.wait_ready("shop/web", 1);
+            if tasks[0]["node_name"] == *host { Err(tasks) } else { Ok(()) }
+        });
+    }
+    let output = must(&cluster, &["stop", "shop"]);
+    assert!(!output.contains("has not confirmed"), "{output}");
+    cluster.down();
+}
+
+#[test]
 fn scale_deploy_and_drain_name_the_host_that_may_still_run_a_task() {
     let cluster = failover_cluster(2, 1, &[]);
     let (pinned, free) = ("volumes: ['rows:/data']", "deploy: {placement: {constraints: [node.role == manager]}}");

@@ -71,14 +71,17 @@ impl Unconfirmed {
         };
         let tasks: Vec<&TaskView> = self.0.values().filter(may_run).filter(|task| is_meant(task)).collect();
         // A task is forgotten as soon as its host goes down during the change, so its last view does not show that.
-        let nodes: Vec<NodeView> = if tasks.iter().any(|task| task.node_ready) {
+        let nodes: Vec<NodeView> = if tasks.iter().any(|task| task.node_ready || task.phase == Phase::Lost) {
             lookup::for_warnings(client.invoke(routes::NODES, &[], QUICK).await).unwrap_or_default()
         } else {
             Vec::new()
         };
-        let down: BTreeSet<_> =
-            nodes.iter().filter(|node| node.readiness == Readiness::Down).map(|node| node.id).collect();
-        let tasks = tasks.into_iter().filter(|task| !task.node_ready || down.contains(&task.node));
+        let down = nodes.iter().filter(|node| node.readiness == Readiness::Down);
+        let down: BTreeMap<_, _> = down.map(|node| (node.id, node.readiness_since)).collect();
+        // A host that has been up since it lost a task has stopped it.
+        let tasks = tasks.into_iter().filter(|task| {
+            down.get(&task.node).map_or(!task.node_ready, |since| task.phase != Phase::Lost || *since <= task.since)
+        });
         for (node, service) in tasks.map(|task| (&task.node_name, &task.service)).collect::<BTreeSet<_>>() {
             output::warning(&format!(
                 "{node} is down and has not confirmed the end of {service}. If it is only cut off, the task runs until it returns"
