@@ -162,6 +162,14 @@ pub(super) async fn restore_archive(
     if restored.apart.is_empty() {
         before.wait_for_tasks(client, &restored.node, TaskTimeouts::DEFAULT).await?;
     }
+    let volumes: Vec<VolumeView> =
+        lookup::for_warnings(lookup::list(client, routes::VOLUMES).await).unwrap_or_default();
+    let standby = volumes.into_iter().find(|volume| volume.name == name).and_then(|volume| volume.standby);
+    if standby.is_some_and(|standby| standby.in_sync != Some(true)) {
+        output::progress(&format!(
+            "the standby copy of {name} follows in the background; `stack volume ls` shows its state"
+        ));
+    }
     Ok(())
 }
 
