@@ -93,12 +93,11 @@ pub(super) fn keep_volume_options(state: &stack_planner::State, stack: &StackSpe
 pub async fn list(context: &Context, query: VolumesQuery) -> Result<Vec<VolumeView>, Failure> {
     let state = context.read().await?;
     let names = copies::names(&state);
-    let mut sizes: BTreeMap<String, u64> = BTreeMap::new();
+    let mut sizes: BTreeMap<String, BTreeMap<NodeId, u64>> = BTreeMap::new();
     if query.sizes && !names.is_empty() {
-        let responses = ask_all(context, &state, None).await;
-        for volume in responses.into_iter().flat_map(|(_, response)| response.unwrap_or_default()) {
-            if let Some(bytes) = volume.size_bytes {
-                *sizes.entry(volume.name).or_default() += bytes;
+        for (node, response) in ask_all(context, &state, None).await {
+            for volume in response.unwrap_or_default() {
+                sizes.entry(volume.name).or_default().extend(volume.size_bytes.map(|bytes| (node.id, bytes)));
             }
         }
     }
@@ -107,16 +106,20 @@ pub async fn list(context: &Context, query: VolumesQuery) -> Result<Vec<VolumeVi
     let view = |name: &str| {
         let (found, volume) = (copies::of(&state, name), state.volumes.get(name));
         let is_used = found.iter().any(VolumeCopy::is_current);
+        let current = copies::current_nodes(&state, name);
+        // The size of a kept copy alone would pass for that of the data.
+        let sizes =
+            sizes.get(name).filter(|sizes| sizes.keys().any(|node| current.is_empty() || current.contains(node)));
         (!found.is_empty()).then(|| VolumeView {
             name: name.to_owned(),
-            nodes: named(copies::current_nodes(&state, name)),
+            nodes: named(current),
             state: Some(if is_used { CopyStateView::Current } else { CopyStateView::Kept }),
             copies: found.iter().map(|copy| copy_view(&state, copy)).collect(),
             anonymous: volume.and_then(Volume::anonymous).cloned(),
             services: services(&state, name).map(|(key, ..)| key.clone()).collect(),
             bound: bound_to(&state, name),
             only_on: named(copies::irreplaceable(&state, name)),
-            size_bytes: sizes.get(name).copied(),
+            size_bytes: sizes.map(|sizes| sizes.values().sum()),
             moving: moving(&state, name).0,
             failed_move: moving(&state, name).1,
             backup: volume.and_then(last_backup),
