@@ -47,6 +47,12 @@ impl Volumes {
         Ok(())
     }
 
+    /// The volumes that need a lease.
+    #[must_use]
+    pub fn leased(&self) -> Vec<String> {
+        self.leases.deadlines.lock().keys().cloned().collect()
+    }
+
     pub(crate) fn has_leases(&self) -> bool {
         !self.leases.deadlines.lock().is_empty()
     }

@@ -200,7 +200,9 @@ impl World {
                 let (until, rate) = (until.max(self.hosts[&victim].away_until), self.hosts[&victim].rate);
                 let host = self.host(victim);
                 (host.away_until, host.life, host.generation) = (until, host.life + 1, 0);
+                let leased = host.leases.deadlines().by_volume.into_keys();
                 host.leases = Leases::new(node(victim), host.stored.clone(), until * rate / 1000);
+                host.leases.recall(leased);
             }
         }
     }
@@ -232,8 +234,8 @@ impl World {
         let host = self.host(number);
         let deadlines = host.leases.deadlines();
         let deadline = deadlines.by_volume.get(VOLUME).copied().filter(|_| is_fenced);
-        let may_start =
-            host.volume.is_some() && !host.assigned.superseded.contains(VOLUME) && (is_assigned || deadline.is_some());
+        // A restart policy does not ask the agent, so only the deadline keeps it from superseded data.
+        let may_start = host.volume.is_some() && (is_assigned || deadline.is_some());
         host.container = match (host.container, deadline) {
             (present, Some(None)) => present,
             (Some(_), until) => Some(until.flatten()),

@@ -28,6 +28,8 @@ pub struct Leases {
     /// The pairings that a restart would find.
     stored: BTreeMap<String, Pairing>,
     held: BTreeMap<String, Held>,
+    /// Volumes that continue on another host. They have no lease until their data here is set aside, or a restart policy would write to it.
+    former: BTreeSet<String>,
     /// The epochs whose deadlines all containers have.
     enforced: BTreeMap<String, u64>,
     is_extended: bool,
@@ -39,8 +41,14 @@ pub struct Leases {
 impl Leases {
     #[must_use]
     pub fn new(node: NodeId, stored: BTreeMap<String, Pairing>, now: u64) -> Self {
-        let (held, enforced, last_grants) = Default::default();
-        Self { node, pairings: stored.clone(), stored, held, enforced, is_extended: false, started: now, last_grants }
+        let (held, former, enforced, last_grants) = Default::default();
+        let pairings = stored.clone();
+        Self { node, pairings, stored, held, former, enforced, is_extended: false, started: now, last_grants }
+    }
+
+    /// Takes the names in the last [`Deadlines`] of an earlier daemon.
+    pub fn recall(&mut self, leased: impl IntoIterator<Item = String>) {
+        self.former = leased.into_iter().filter(|name| self.own().all(|(own, _)| own != name)).collect();
     }
 
     #[must_use]
@@ -65,8 +73,10 @@ impl Leases {
     }
 
     pub fn accept(&mut self, assigned: &Pairings) {
+        let superseded = self.superseded(assigned);
+        self.former.retain(|name| assigned.are_unknown || assigned.superseded.contains(name));
+        self.former.extend(superseded.iter().cloned());
         if assigned.are_unknown {
-            let superseded = self.superseded(assigned);
             self.pairings.retain(|name, _| !superseded.contains(name));
         } else {
             self.pairings.clone_from(&assigned.volumes);
@@ -103,8 +113,9 @@ impl Leases {
     #[must_use]
     pub fn deadlines(&self) -> Deadlines {
         let leased = self.own().filter(|(_, pairing)| pairing.terms.leased);
+        let leased = leased.map(|(name, _)| (name.clone(), self.held.get(name).map(|held| held.until)));
         Deadlines {
-            by_volume: leased.map(|(name, _)| (name.clone(), self.held.get(name).map(|held| held.until))).collect(),
+            by_volume: self.former.iter().map(|name| (name.clone(), None)).chain(leased).collect(),
             epochs: self.held.iter().map(|(name, held)| (name.clone(), held.epoch)).collect(),
         }
     }

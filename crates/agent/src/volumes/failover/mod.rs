@@ -139,6 +139,7 @@ impl Failover {
         let stored = std::fs::read(directory.join(FILE)).ok().and_then(|stored| serde_json::from_slice(&stored).ok());
         let is_known = stored.is_some() || assigned.is_some();
         let mut leases = Leases::new(node, stored.clone().unwrap_or_default(), boot_time());
+        leases.recall(self.0.engine.volumes().leased());
         if let Some(assigned) = assigned.filter(|_| stored.is_none()) {
             leases.accept(assigned);
         }
