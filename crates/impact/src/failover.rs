@@ -49,6 +49,9 @@ pub fn successor(state: &State, group: &Group, time: Timestamp) -> Result<NodeId
     if let Some(name) = group.volumes.iter().find(is_missing).filter(|name| standby::newest(state, name).is_some()) {
         return Err(format!("{} is up, but lacks {name}: run `stack volume promote`", node_name(state, group.source)));
     }
+    if let Some((key, name)) = group.volumes.iter().find_map(|name| Some((global_user(state, name)?, name))) {
+        return Err(format!("the global service {key} mounts {name}, and so has a volume of that name on each host"));
+    }
     let Some((node, leases)) = leases(state, group) else {
         let is_offered = |name: &String| pairing::of(state, name).is_some_and(|pairing| !pairing.terms.mirrored);
         let reason = match group.volumes.iter().all(is_offered) {
@@ -202,6 +205,21 @@ fn lossy_sibling<'a>(state: &'a State, name: &str) -> Option<(&'a ServiceKey, Co
     all.into_iter().find(|(_, other)| !accepts_loss && sync_size(state, other).is_none())
 }
 
+/// A global service that mounts a volume. Its copy on the standby host is in the way of a promotion.
+fn global_user<'a>(state: &'a State, name: &'a str) -> Option<&'a ServiceKey> {
+    let mut users = copies::deployed_users(state, name).into_iter();
+    users.find(|(_, service, _)| service.spec.mode.slots().is_none()).map(|(key, ..)| key)
+}
+
+/// The volumes that should fail over although a global service mounts them, and that service.
+/// A volume of `stack` has no group before its first task.
+fn blocked_by_globals(state: &State, stack: &Stack) -> BTreeMap<String, ServiceKey> {
+    let own = state.services_of(&stack.spec.name).flat_map(|(_, service)| named_volumes(service, Slot::Replica(1)));
+    let own = own.filter(|name| settings(state, name).any(|standby| standby.auto_failover)).map(Cow::into_owned);
+    let names = groups(state).into_iter().filter(|group| group.spec.auto_failover).flat_map(|group| group.volumes);
+    names.chain(own).filter_map(|name| global_user(state, &name).cloned().map(|key| (name, key))).collect()
+}
+
 /// How a change of a stack would end the protection of a volume. `stack check` sees neither other stacks nor Docker clients.
 #[must_use]
 pub fn disarmed_by(before: &State, after: &State, stack: &Stack, now: Timestamp) -> Option<String> {
@@ -212,6 +230,11 @@ pub fn disarmed_by(before: &State, after: &State, stack: &Stack, now: Timestamp)
                 "volume {name} would not fail over, because {key} also mounts {lossy}, which is not synchronous"
             ));
         }
+    }
+    let known = blocked_by_globals(before, stack);
+    if let Some((name, key)) = blocked_by_globals(after, stack).into_iter().find(|(name, _)| !known.contains_key(name))
+    {
+        return Some(format!("volume {name} would not fail over, because {key} is global and mounts it on every host"));
     }
     // A stack may do that to its own volumes, with a warning.
     let mut protected =

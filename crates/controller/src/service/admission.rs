@@ -276,7 +276,7 @@ fn check_failovers_remain(state: &State, command: &Command, now: Timestamp) -> R
     });
     let Some(after) = is_concerned.then(|| applied(state, command)).flatten() else { return Ok(()) };
     let message = after.stacks.get(&spec.name).and_then(|stack| failover::disarmed_by(state, &after, stack, now));
-    let hint = "the services of a volume fail over together: give their other volumes `mode: sync`, and let them run on its standby host";
+    let hint = "the services of a volume fail over together: make them replicated, give their other volumes `mode: sync`, and let them run on its standby host";
     message.map_or(Ok(()), |message| Err(Failure::new(ErrorCode::Conflict, message).with_hint(hint)))
 }
 

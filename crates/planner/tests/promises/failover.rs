@@ -457,6 +457,23 @@ fn another_stack_cannot_end_the_failover_of_a_volume() {
 }
 
 #[test]
+fn a_global_service_cannot_end_the_failover_of_a_volume() {
+    let mut pair = Pair::new(None);
+    let mut spec = with_volumes(service("tool").global(), &["rows"], &VolumeSpec::default());
+    spec.name = stack_name("tool");
+    let external = VolumeSpec { name: Some(VOLUME.to_owned()), external: true, ..VolumeSpec::default() };
+    spec.volumes.insert("rows".to_owned(), external);
+    let before = pair.cluster.state.clone();
+    pair.cluster.deploy(spec);
+    let after = &pair.cluster.state;
+    for (before, stack) in [(&before, "tool"), (&Cluster::of_nodes(3).state, "shop")] {
+        let found = disarmed_by(before, after, &after.stacks[&stack_name(stack)], pair.cluster.now);
+        assert!(found.is_some_and(|reason| reason.contains("tool/db is global")), "{stack}");
+    }
+    assert!(pair.obstacle().is_some_and(|reason| reason.contains("global service")), "{:?}", pair.obstacle());
+}
+
+#[test]
 fn constraints_that_leave_no_standby_host_are_warned_of() {
     let Pair { mut cluster, holder, .. } = Pair::new(None);
     cluster.label(holder, "disk", "fast");

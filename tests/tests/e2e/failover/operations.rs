@@ -311,6 +311,15 @@ fn a_holder_that_boots_before_its_cluster_stays_usable_and_continues() {
 
 #[test]
 fn a_docker_client_on_a_former_holder_neither_gets_an_empty_volume_nor_prunes_the_superseded_one() {
+    use_docker_on_a_former_holder("kill", "restart");
+}
+
+#[test]
+fn a_restart_policy_writes_to_no_superseded_volume_after_a_partition() {
+    use_docker_on_a_former_holder("partition", "heal");
+}
+
+fn use_docker_on_a_former_holder(loss: &str, remedy: &str) {
     stack_testenv::require(&["docker"]);
     let (site, service) = (Site::up(3, &[]), Service::file("orders", SYNC));
     site.deploy(std::slice::from_ref(&service), |_| ());
@@ -322,9 +331,13 @@ fn a_docker_client_on_a_former_holder_neither_gets_an_empty_volume_nor_prunes_th
     let always =
         ["run", "-d", "--name", "always", "--restart", "always", "-v", "shop_orders:/data", &image, "sleep", "999"];
     assert!(on_holder(&always).status.success());
-    site.cluster.dev(&["kill", &holder]);
+    let global =
+        format!("service create -d --no-resolve-image --mode global --mount src=shop_orders,dst=/data {image}");
+    let rejected = text(&on_holder(&global.split(' ').collect::<Vec<_>>()));
+    assert!(rejected.contains("is global and mounts it on every host"), "{rejected}");
+    site.cluster.dev(&[loss, &holder]);
     site.wait_for_commit(&service, |host| host == standby);
-    site.cluster.dev(&["restart", &holder]);
+    site.cluster.dev(&[remedy, &holder]);
     let volumes = || String::from_utf8_lossy(&on_holder(&["volume", "ls", "-q"]).stdout).into_owned();
     let before = site.cluster.wait("the superseded data", || {
         Some(volumes()).filter(|names| names.contains("shop_orders.superseded-")).ok_or(())
