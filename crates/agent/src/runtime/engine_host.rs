@@ -231,10 +231,16 @@ impl EngineHost {
             self.prepare_files(task, &assigned)?;
         }
         let id = container_id(container)?;
-        self.reshaper.failover().until_usable(&self.engine.volume_data().volumes_of(&id)).await?;
-        let locks = self.relative.before_start(&id).await?;
-        let started = self.engine.start(&id).await;
-        drop(locks);
+        let start = async || {
+            self.reshaper.failover().until_usable(&self.engine.volume_data().volumes_of(&id)).await?;
+            let _locks = self.relative.before_start(&id).await?;
+            Ok::<_, StepFailure>(self.engine.start(&id).await)
+        };
+        let mut started = start().await?;
+        // A new volume, or a promoted one, gets its pairing at any moment. That is no crash of the task.
+        if let Err(StartError::Volume { source: VolumeError::NoLease { .. }, .. }) = started {
+            started = start().await?;
+        }
         match started {
             Ok(()) => {}
             // Another caller started the container, or an earlier attempt succeeded after all.
