@@ -13,7 +13,7 @@ use stack_api::views::{
 };
 use stack_api::{Client, ClientError, ErrorBody, ErrorCode};
 use stack_model::node::PROTOCOL_0_3;
-use stack_model::{DesiredState, Digest, Milliseconds, NodeRole, ServiceKey, ServiceName, Slot, StackSpec};
+use stack_model::{DesiredState, Digest, Milliseconds, NodeRole, ServiceKey, ServiceName, Slot, StackName, StackSpec};
 
 use crate::arguments::DeployArguments;
 use crate::commands::anonymous_volumes::AnonymousVolumes;
@@ -31,7 +31,7 @@ use crate::failure::{ExitCode, Failure};
 use crate::lookup;
 use crate::output::{self, Format};
 use crate::progress::Progress;
-use crate::request::{Session, Timeouts};
+use crate::request::{QUICK, Session, Timeouts};
 use crate::stack_files::ParsedFiles;
 use crate::{origin, stack_files};
 
@@ -148,6 +148,7 @@ pub async fn deploy(session: &Session, arguments: DeployArguments) -> Result<Exi
         mounts.warn_of_late_conflicts(&client, name.as_str()).await;
         if has_routes || routes.had_routes() {
             routes.finish(&client, name.as_str(), timeout.left()).await?;
+            warn_of_outages(&client, &name, services).await;
         }
         if has_ports {
             super::status::warn_of_port_conflicts(&client, &name).await;
@@ -161,6 +162,20 @@ pub async fn deploy(session: &Session, arguments: DeployArguments) -> Result<Exi
         output::json(&response)?;
     }
     Ok(ExitCode::Done)
+}
+
+/// A host may fail after the release, while the command waits for the proxies and certificates.
+async fn warn_of_outages(client: &Client, stack: &StackName, only: Option<&BTreeSet<ServiceKey>>) {
+    let services: Vec<ServiceView> = client.invoke(routes::SERVICES, &[], QUICK).await.unwrap_or_default();
+    let is_meant = |key: &ServiceKey| key.stack == *stack && only.is_none_or(|keys| keys.contains(key));
+    let is_down = |service: &&ServiceView| {
+        service.ready == 0
+            && service.desired > 0
+            && !(service.converged || service.removing || service.mode.contains("job"))
+    };
+    for service in services.iter().filter(|service| is_meant(&service.key)).filter(is_down) {
+        output::warning(&format!("{} has no ready task now; `stack status` shows why", service.key));
+    }
 }
 
 /// Drops the builds and uploads that the services named with `--service` do not need.
