@@ -100,6 +100,14 @@ pub(super) fn check(spec: &StackSpec, top: &Fields<'_>, journal: &mut Journal) {
                 );
             }
         }
+        let mut constraints = spec.services.values().filter(mounts_it).flat_map(|one| &one.placement.constraints);
+        let pin = constraints.find(|one| one.equal && matches!(&*one.attribute, "node.hostname" | "node.id"));
+        if let Some(pin) = pin.filter(|_| volume.standby.is_some_and(|one| one.auto_failover)) {
+            let fields = volumes.fields(key);
+            let message = format!("volume `{key}` cannot fail over: a constraint admits only the host `{}`", pin.value);
+            let hint = "remove the constraint, because the volume keeps its services on its host anyway";
+            journal.push(Problem::new(Code::Differs, fields.key_place(KEY), &fields.path.key(KEY), message).hint(hint));
+        }
         let (reason, hint) = if replicas.is_empty() {
             (
                 "no service of this stack mounts it",

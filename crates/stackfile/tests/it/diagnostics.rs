@@ -421,6 +421,10 @@ secrets: {s: {external: true}, t: {environment: S}}
         "services: {a: {image: 'a:1', volumes: ['v:/v'], deploy: {replicas: 2}}}\nvolumes:\n  v: {x-stack-standby: &s {every: 1m}}\n  x: {x-stack-standby: *s}\n",
     ),
     (
+        "failover_of_a_pinned_service",
+        "services: {a: {image: 'a:1', volumes: ['v:/v'], deploy: {placement: {constraints: [node.hostname == one]}}}}\nvolumes:\n  v: {x-stack-standby: {failover: auto, max_loss: 1m}}\n",
+    ),
+    (
         "backup_endpoint_without_scheme",
         "services: {a: {image: 'a:1', volumes: ['v:/v']}}\nvolumes:\n  v: {x-stack-backup: {schedule: '@daily', to: 's3://b', endpoint: s3.example, credentials: k}}\nsecrets: {k: {external: true}}\n",
     ),
