@@ -25,6 +25,9 @@ const TICK_MILLISECONDS: u8 = 250;
 const MAX_BLOCKED: Duration = Duration::from_secs(3);
 /// A new connection is then more promising.
 const MAX_SILENCE: Duration = Duration::from_secs(30);
+/// For flushes that wait while no daemon asks. A daemon cannot exit while one of its threads waits for the volume, and only its
+/// successor could end that wait.
+const MAX_ORPHANED: Duration = Duration::from_secs(20);
 
 struct PendingFlush {
     id: u64,
@@ -48,6 +51,7 @@ pub(crate) struct Primary<C> {
     progress: Progress,
     failure: Option<String>,
     read_buffer: Vec<u8>,
+    last_order: Instant,
 }
 
 impl<C: Client> Primary<C> {
@@ -66,6 +70,7 @@ impl<C: Client> Primary<C> {
             progress: Progress::default(),
             failure: None,
             read_buffer: Vec::new(),
+            last_order: Instant::now(),
         })
     }
 
@@ -79,6 +84,7 @@ impl<C: Client> Primary<C> {
                 self.check(result)?;
             }
             if has_order {
+                self.last_order = Instant::now();
                 control::serve(control, |request, stream| self.obey(request, stream));
             }
             if has_request {
@@ -91,6 +97,9 @@ impl<C: Client> Primary<C> {
             }
             self.advance()?;
             self.complete_flushes()?;
+            if self.pending.front().is_some_and(|flush| flush.since.max(self.last_order).elapsed() > MAX_ORPHANED) {
+                return Err(io::Error::new(io::ErrorKind::TimedOut, "neither the replica nor stackd has responded"));
+            }
         }
     }
 
@@ -102,7 +111,8 @@ impl<C: Client> Primary<C> {
             PollFd::new(session.stream.as_fd(), PollFlags::POLLIN | output)
         });
         let mut polled = [device, PollFd::new(control.as_fd(), PollFlags::POLLIN), link];
-        let timeout = if self.session.is_some() { PollTimeout::from(TICK_MILLISECONDS) } else { PollTimeout::NONE };
+        let has_deadline = self.session.is_some() || !self.pending.is_empty();
+        let timeout = if has_deadline { PollTimeout::from(TICK_MILLISECONDS) } else { PollTimeout::NONE };
         match poll(&mut polled, timeout) {
             Ok(_) | Err(nix::errno::Errno::EINTR) => Ok(polled.map(|one| one.any().unwrap_or(true))),
             Err(error) => Err(error.into()),

@@ -172,3 +172,27 @@ fn an_old_copy_waits_for_a_user_and_a_lost_standby_is_recorded() {
     }
     site.cluster.down();
 }
+
+#[test]
+fn a_write_that_waits_for_a_lost_standby_fails_without_a_daemon() {
+    let (site, service) = (Site::up(3, &[]), Service::file("orders", SYNC));
+    site.deploy(std::slice::from_ref(&service), |_| ());
+    let [holder, standby] = site.wait_until_armed(&service);
+    site.wait_for_commit(&service, |host| host == holder);
+    site.cluster.dev(&["partition", &holder]);
+    site.cluster.dev(&["kill", &holder, "--daemon"]);
+    site.cluster.wait("the end of the mirror", || {
+        let left = site.processes(&holder, &["stack-mirror"]);
+        if left.is_empty() { Ok(()) } else { Err(left) }
+    });
+    site.wait_for_commit(&service, |host| host == standby);
+    site.cluster.dev(&["heal", &holder]);
+    site.cluster.dev(&["restart", &holder, "--daemon"]);
+    site.cluster.wait("the superseded data", || {
+        let listed = text(&site.cluster.stack(&["volume", "ls"]));
+        listed.contains("shop_orders.superseded-").then_some(()).ok_or(listed)
+    });
+    assert!(site.ledger(&service).late_acks().is_empty());
+    assert_eq!(site.audit(&service, &[]), Ok(()));
+    site.cluster.down();
+}
