@@ -140,8 +140,16 @@ impl Files<'_> {
         let (writer, mut reader) = channel();
         let cancelled = job.cancelled.clone();
         let (container, path) = (id.clone(), path.to_owned());
+        let engine = self.engine.clone();
         let work = move |view: &View, record: &Record| {
             crash_point!("copy.viewed");
+            // No fence freezes the daemon, and the volume may fail over during the copy.
+            let check_leases = || {
+                let names = engine.inner.launcher.leasable_volumes(record);
+                let usable = names.iter().try_for_each(|name| engine.volumes().check_usable(name));
+                usable.map_err(|source| CopyError::Volume { id: container.clone(), source })
+            };
+            check_leases()?;
             let root = view.root()?;
             let directory = extraction_point(root, &path).map_err(|error| match error {
                 ExtractionPointError::NotADirectory => CopyError::ExtractionPoint,
@@ -171,7 +179,7 @@ impl Files<'_> {
             extract(&mut TarReader::new(plain), root, UnpackLimits::default(), extraction)?;
             view.sync_mounts(view.root()?, &directory).map_err(|source| path_error(&container, &path, source))?;
             crash_point!("copy.extracted");
-            Ok(())
+            check_leases()
         };
         let mut copy = Box::pin(on_view(job, work));
         tokio::select! {

@@ -337,6 +337,10 @@ fn use_docker_on_a_former_holder(loss: &str, remedy: &str) {
     assert!(rejected.contains("is global and mounts it on every host"), "{rejected}");
     site.cluster.dev(&[loss, &holder]);
     site.wait_for_commit(&service, |host| host == standby);
+    if loss == "partition" {
+        let copied = text(&on_holder(&["cp", &site.cluster.file("late", "late"), "always:/data/late"]));
+        assert!(copied.contains("is waiting for a lease"), "{copied}");
+    }
     site.cluster.dev(&[remedy, &holder]);
     let volumes = || String::from_utf8_lossy(&on_holder(&["volume", "ls", "-q"]).stdout).into_owned();
     let before = site.cluster.wait("the superseded data", || {
