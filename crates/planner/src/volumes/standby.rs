@@ -150,6 +150,10 @@ pub(crate) fn promote(state: &mut State, name: &str, node: NodeId) -> Result<(),
     let (copy, generation) = (found.name.to_owned(), repeated.map_or(state.revision, |expected| expected.generation));
     let names: Vec<String> = promoted(state, name, &found).into_iter().map(str::to_owned).collect();
     for name in &names {
+        // The report of an earlier failover would pass for that of this promotion.
+        if let Some(replication) = state.volumes.get_mut(name).and_then(|volume| volume.replication.as_mut()) {
+            replication.failover.take_if(|_| generation == state.revision);
+        }
         if let Some(moving) = state.volumes.get(name).and_then(Volume::moving) {
             moves::abandon(state, name, moving.generation, "a standby copy was promoted");
         }
