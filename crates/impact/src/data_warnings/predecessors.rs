@@ -119,7 +119,7 @@ pub(super) fn of_former_name<'a>(
         // The names of the services alone are weak evidence.
         let is_counterpart = move |old: &Mounted<'_>| match has_origin {
             true => old.key == new.key || (old.service, old.target) == (new.service, new.target),
-            false => old.key == new.key && data.of(&new.name).is_none(),
+            false => (old.key, old.target) == (new.key, new.target) && data.of(&new.name).is_none(),
         };
         mounted(&stack.spec).into_iter().filter(is_counterpart).filter(|old| old.name != new.name)
     });
