@@ -396,8 +396,7 @@ impl Anchor<'_> {
                 let promote = standby::newest(state, volume).filter(|found| state.is_up(found.node));
                 let promote = promote.map(|_| format!(" use its standby copy (stack volume promote {volume}),"));
                 let is_leased = super::pairing::of(state, volume).is_some_and(|pairing| pairing.terms.leased);
-                let start =
-                    if is_leased { "It fails over, unless `stack status` says why not. Then start" } else { "Start" };
+                let start = if is_leased { "If it does not fail over by itself, start" } else { "Start" };
                 format!(
                     "{start} the host,{} restore a backup on another one (stack volume restore {volume} FILE --node NODE), \
                      or discard the data (stack volume forget {volume})",
