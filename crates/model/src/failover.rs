@@ -98,6 +98,9 @@ pub struct Pairings {
     pub superseded: BTreeSet<String>,
     /// The cluster was restored and waits for hosts, of which any may have been promoted. The host keeps the pairings that it has.
     pub are_unknown: bool,
+    /// The host's volumes with `mode: sync`, and a stack that says so. The tasks of other stacks leave them images.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub synchronous: BTreeMap<String, crate::StackName>,
 }
 
 impl Pairings {

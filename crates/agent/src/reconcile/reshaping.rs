@@ -39,7 +39,7 @@ fn declared(assigned: &AssignedTask) -> impl Iterator<Item = (String, Shape)> {
     })
 }
 
-/// The changes for a task without a container. An image stays while a task of another service has asked for it.
+/// The changes for a task without a container. An image stays while another stack asks for it.
 #[must_use]
 pub fn changes(assigned: &AssignedTask, want: &Assignment, have: &Observed) -> BTreeMap<String, Shape> {
     let is_needed = |name: &str| {
@@ -48,6 +48,7 @@ pub fn changes(assigned: &AssignedTask, want: &Assignment, have: &Observed) -> B
             .values()
             .filter(|other| other.desired == DesiredState::Running && other.service.stack != assigned.service.stack);
         others.any(|other| declared(other).any(|(own, shape)| own == name && shape != Shape::Directory))
+            || want.pairings.synchronous.get(name).is_some_and(|stack| *stack != assigned.service.stack)
     };
     let is_change = |(name, shape): &(String, Shape)| {
         !shape.is_met_by(have.image_sizes.get(name).copied()) && (*shape != Shape::Directory || !is_needed(name))

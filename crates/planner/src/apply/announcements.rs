@@ -248,6 +248,16 @@ impl Changed {
             for replication in versions.iter().filter_map(|volume| volume.replication.as_ref()) {
                 concerned.extend(replication.pairing.iter().flat_map(|one| [one.terms.holder, one.terms.standby]));
                 concerned.extend(inventory::copies(state, name).map(|(node, _)| node));
+                concerned.extend(versions.iter().flat_map(|volume| volume.keepers()));
+            }
+        }
+        for difference in before.services.diff(&state.services) {
+            let (DiffItem::Add(key, _) | DiffItem::Remove(key, _) | DiffItem::Update { new: (key, _), .. }) =
+                difference;
+            let versions = [before, state].into_iter().filter_map(|state| state.services.get(key));
+            let mounted = versions.flat_map(|service| service.task_spec.volumes.values());
+            for volume in mounted.filter(|volume| volume.standby.is_some_and(|standby| standby.sync_size.is_some())) {
+                concerned.extend(inventory::of_volume(&state.volumes, volume).flat_map(|(_, record)| record.keepers()));
             }
         }
         concerned.extend(before.inventories.diff(&state.inventories).map(changed_key));

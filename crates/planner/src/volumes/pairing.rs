@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use stack_model::failover::{Failover, Pairing, PairingStage, Pairings, Terms};
 use stack_model::node::PROTOCOL_0_4;
-use stack_model::{NodeId, Timestamp};
+use stack_model::spec::VolumeSpec;
+use stack_model::{NodeId, StackName, Timestamp};
 
 use crate::names::node_name;
 use crate::rejected::Rejected;
@@ -102,6 +103,15 @@ pub(super) fn fail_over(
     Ok(true)
 }
 
+/// A stack that gives a volume `mode: sync`, also if its services are stopped.
+fn synchronous_in<'a>(state: &'a State, name: &str) -> Option<&'a StackName> {
+    let is_it = |volume: &VolumeSpec| {
+        volume.standby.is_some_and(|standby| standby.sync_size.is_some()) && volume.slot_of(name).is_some()
+    };
+    let mut deployed = state.services.iter().filter(|(_, service)| !service.removing);
+    deployed.find(|(_, service)| service.task_spec.volumes.values().any(is_it)).map(|(key, _)| &key.stack)
+}
+
 /// A node's part in the pairings.
 #[must_use]
 pub fn assigned(state: &State, node: NodeId) -> Pairings {
@@ -115,6 +125,9 @@ pub fn assigned(state: &State, node: NodeId) -> Pairings {
         assigned.volumes.extend(pairing.map(|pairing| (name.clone(), pairing.clone())));
         if !volume.is_on(node) && inventory::reported(state, name, node).is_some() {
             assigned.superseded.insert(name.clone());
+        }
+        if volume.is_on(node) {
+            assigned.synchronous.extend(synchronous_in(state, name).map(|stack| (name.clone(), stack.clone())));
         }
         assigned.are_unknown = reconciliation::awaited_hosts(state).is_some();
     }

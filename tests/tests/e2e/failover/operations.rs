@@ -319,6 +319,25 @@ fn a_restart_policy_writes_to_no_superseded_volume_after_a_partition() {
     use_docker_on_a_former_holder("partition", "heal");
 }
 
+#[test]
+fn a_docker_service_leaves_the_volume_of_a_stopped_stack_synchronous() {
+    stack_testenv::require(&["docker"]);
+    let (site, service) = (Site::calm(3), Service::file("orders", SYNC));
+    site.deploy(std::slice::from_ref(&service), |_| ());
+    let [holder, _] = site.wait_until_armed(&service);
+    let image = site.cluster.tasks("shop/orders")[0]["image"].as_str().unwrap().to_owned();
+    site.cluster.stack_ok(&["stop", "shop"]);
+    let words = format!(
+        "service create -d --no-resolve-image --name side --init --mount src=shop_orders,dst=/data {image} sleep 999"
+    );
+    let created = docker(&site.cluster, &holder, &words.split(' ').collect::<Vec<_>>());
+    assert!(created.status.success(), "{}", text(&created));
+    site.cluster.wait_ready("side/side", 1);
+    assert!(site.cluster.host_directory(&holder).join("state/volumes/shop_orders/image").exists());
+    site.wait_until_armed(&service);
+    site.cluster.down();
+}
+
 fn use_docker_on_a_former_holder(loss: &str, remedy: &str) {
     stack_testenv::require(&["docker"]);
     let (site, service) = (Site::up(3, &[]), Service::file("orders", SYNC));
