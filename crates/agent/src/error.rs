@@ -63,6 +63,7 @@ pub(crate) const fn code_of(error: &VolumeError) -> ErrorCode {
         | VolumeError::Exists { .. }
         | VolumeError::NoLease { .. }
         | VolumeError::Superseded { .. }
+        | VolumeError::Gone { .. }
         | VolumeError::NotMounted { .. }
         | VolumeError::Busy { .. } => ErrorCode::Conflict,
         VolumeError::Name { .. } | VolumeError::Options { .. } => ErrorCode::BadRequest,

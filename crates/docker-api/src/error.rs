@@ -452,6 +452,7 @@ impl ApiError {
                 VolumeError::Busy { .. }
                 | VolumeError::NoLease { .. }
                 | VolumeError::Superseded { .. }
+                | VolumeError::Gone { .. }
                 | VolumeError::NotMounted { .. }
                 | VolumeError::Kept { .. }
                 | VolumeError::InUse { .. }

@@ -94,6 +94,7 @@ pub async fn create(
     }
     let options = asked.driver_opts.unwrap_or_default().into_iter().collect();
     blocking(move || {
+        daemon.engine.volumes().check_not_superseded(&name)?;
         daemon.engine.volumes().create(&name, &labels, &options)?;
         let volume = daemon.engine.volumes().inspect(&name)?;
         Ok((StatusCode::CREATED, Json(document(&daemon, &volume)?)))

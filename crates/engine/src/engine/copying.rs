@@ -280,8 +280,8 @@ impl Files<'_> {
         for volume in volumes(id, config, &record.image) {
             let failed = |source| CopyError::Volume { id: id.clone(), source };
             let owner = volume.anonymous.then_some(id.as_str());
-            if record.starts > 0 {
-                self.engine.volumes().check_not_superseded(&volume.name).map_err(failed)?;
+            if !volume.anonymous && record.starts > 0 {
+                self.engine.volumes().check_remains(&volume.name).map_err(failed)?;
             }
             let data = self.engine.volumes().ensure_own(&volume.name, &volume.description, owner).map_err(failed)?;
             self.engine.volumes().mount(&volume.name, user).map_err(failed)?;

@@ -171,10 +171,15 @@ pub enum VolumeError {
     #[error("the image of volume `{name}` is not mounted yet: `stack volume ls` shows why")]
     NotMounted { name: String },
     #[error(
-        "volume `{name}` continues on another host, and its former data is in volume `{aside}`: create the container again, on that \
-         host or with that volume"
+        "volume `{name}` continues on another host, and its former data is in volume `{aside}`: use that host or that volume. \
+         `stack volume prune` frees the name"
     )]
     Superseded { name: String, aside: String },
+    #[error(
+        "volume `{name}` is no longer on this host: create the container again where `stack volume ls` shows it, or accept an \
+         empty one with `docker volume create`"
+    )]
+    Gone { name: String },
     #[error("could not {what} volume `{name}`")]
     Disk {
         /// The failed operation: `make`, `read` or `remove`.
@@ -364,11 +369,30 @@ impl Volumes {
         self.make(name, labels, options, None).map(|_| ())
     }
 
-    /// A container that has run with a volume must not continue with a new, empty one after a promotion.
-    pub(crate) fn check_not_superseded(&self, name: &str) -> Result<(), VolumeError> {
+    /// Call it before a client creates a volume. After a promotion, an empty one would pass for the data that continues elsewhere.
+    ///
+    /// # Errors
+    /// Fails if this host has only superseded data of that name.
+    pub fn check_not_superseded(&self, name: &str) -> Result<(), VolumeError> {
         let Err(VolumeError::Missing { name }) = self.inspect(name) else { return Ok(()) };
-        let aside = self.list().into_iter().rfind(|volume| volume.set_aside_from() == Some((&name, "superseded")));
-        aside.map_or(Ok(()), |aside| Err(VolumeError::Superseded { name, aside: aside.name }))
+        let entries = fs::read_dir(&self.root).into_iter().flatten().filter_map(Result::ok);
+        let similar =
+            entries.filter_map(|entry| entry.file_name().into_string().ok()).filter(|one| one.starts_with(&name));
+        let volumes = similar.filter_map(|one| self.inspect(&one).ok());
+        let aside = volumes.filter(|one| one.set_aside_from() == Some((&name, "superseded"))).map(|one| one.name).max();
+        aside.map_or(Ok(()), |aside| Err(VolumeError::Superseded { name, aside }))
+    }
+
+    /// A container that has run with a volume must not continue with a new, empty one.
+    pub(crate) fn check_remains(&self, name: &str) -> Result<(), VolumeError> {
+        self.check_not_superseded(name)?;
+        match self.inspect(name) {
+            // Data without a record gets a new one.
+            Err(VolumeError::Missing { name }) if !self.root.join(&name).join("_data").exists() => {
+                Err(VolumeError::Gone { name })
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Mounts a volume's backing storage, if it has any, for a starting container.

@@ -370,7 +370,8 @@ fn use_docker_on_a_former_holder(loss: &str, remedy: &str) {
         let state = text(&on_holder(&["inspect", "-f", "{{json .State}}", "always"]));
         state.contains("continues on another host").then_some(()).ok_or(state)
     });
-    for words in [&["start", "side"][..], &["cp", "side:/data", "-"]] {
+    let run = ["run", "--rm", "-v", "shop_orders:/data", &image, "true"];
+    for words in [&["start", "side"][..], &["cp", "side:/data", "-"], &run, &["volume", "create", "shop_orders"]] {
         let output = on_holder(words);
         assert!(!output.status.success() && text(&output).contains("continues on another host"), "{}", text(&output));
     }
@@ -378,6 +379,13 @@ fn use_docker_on_a_former_holder(loss: &str, remedy: &str) {
     let of_orders = |names: &str| names.matches("shop_orders").count();
     assert_eq!((of_orders(&before), of_orders(&volumes())), (1, 1));
     assert!(volumes().contains("shop_orders.superseded-"));
+
+    site.cluster.wait("the prune", || {
+        site.cluster.stack_ok(&["volume", "prune", "--yes"]);
+        Some(volumes()).filter(|names| of_orders(names) == 0).ok_or(())
+    });
+    let started = text(&on_holder(&["start", "always"]));
+    assert!(started.contains("is no longer on this host"), "{started}");
     site.cluster.down();
 }
 
