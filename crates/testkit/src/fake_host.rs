@@ -113,6 +113,8 @@ pub struct FakeHost {
     pub removed: BTreeSet<String>,
     pub standbys: BTreeMap<String, FakeStandby>,
     pub problem: Faults,
+    /// See [`Observed::open_files`].
+    pub open_files: Option<u64>,
 }
 
 /// Whether a task's command has this word.
@@ -172,7 +174,12 @@ impl FakeHost {
             };
             (*task, observed)
         });
-        Observed { containers: containers.collect(), inventory: self.inventory(), ..Observed::default() }
+        Observed {
+            containers: containers.collect(),
+            inventory: self.inventory(),
+            open_files: self.open_files,
+            ..Observed::default()
+        }
     }
 
     fn inventory(&self) -> Inventory {

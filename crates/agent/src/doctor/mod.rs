@@ -412,7 +412,8 @@ fn files() -> Finding {
     use nix::sys::resource::{Resource, getrlimit};
     match getrlimit(Resource::RLIMIT_NOFILE) {
         Ok((soft, _)) if soft < 16_384 => {
-            let text = format!("the open file limit of stackd is {soft}, enough for about {} containers", soft / 6);
+            let tasks = crate::reconcile::room::max_tasks(soft);
+            let text = format!("the open file limit of stackd is {soft}, enough for {tasks} tasks");
             Finding::of("open files", Verdict::Warning, text, "start it with a higher limit, as deploy/systemd does")
         }
         Ok((soft, _)) => Finding::fine("open files", format!("the open file limit of stackd is {soft}")),

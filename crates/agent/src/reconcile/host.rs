@@ -24,6 +24,8 @@ pub struct Observed {
     pub inventory: Inventory,
     /// The sizes of the volumes that are images.
     pub image_sizes: BTreeMap<String, u64>,
+    /// The daemon's limit of open files.
+    pub open_files: Option<u64>,
     /// For each task, the worst fault of its awaited ports. The reconcile loop adds them.
     pub port_faults: BTreeMap<TaskId, (PortFault, u16)>,
     /// See [`stack_model::TaskStatus::listening_ports`]. The reconcile loop adds them.

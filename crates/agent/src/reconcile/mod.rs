@@ -15,6 +15,7 @@ mod published_ports;
 pub mod report;
 pub mod reshaping;
 pub mod restart_state;
+pub mod room;
 mod sidecars;
 mod throttle;
 

@@ -14,6 +14,7 @@ use stack_model::{AssignedTask, Assignment, DesiredState, Health, RegistryCreden
 use crate::reconcile::host::{Observed, ObservedContainer, ObservedState};
 use crate::reconcile::reshaping::{self, Reshaping, Shape};
 use crate::reconcile::restart_state::{Memory, STEADY, TaskMemory};
+use crate::reconcile::room;
 use crate::reconcile::sidecars::{Member, is_interrupted};
 
 /// One action, fully specified so that executing it needs no decisions.
@@ -153,8 +154,9 @@ pub fn plan(want: &Assignment, have: &Observed, inputs: PlanInputs<'_>) -> Steps
         }
     }
     let reshaping = Reshaping::new(want, have, inputs.pulled);
+    let surplus = room::surplus(want, have, inputs);
     for (task, assigned) in &want.tasks {
-        if assigned.desired == DesiredState::Running && !inputs.busy.contains(task) {
+        if assigned.desired == DesiredState::Running && !inputs.busy.contains(task) && !surplus.contains(task) {
             let container = have.containers.get(task);
             let member = Member { task: *task, assigned, want, have, inputs };
             if let Some(container) = container.filter(|one| {

@@ -8,6 +8,7 @@ use stack_model::{Assignment, DesiredState, Health, Phase, Report, TaskId, TaskS
 use crate::reconcile::host::{Observed, ObservedState};
 use crate::reconcile::plan::{PlanInputs, is_rejected, is_starting};
 use crate::reconcile::restart_state::{Memory, TaskMemory};
+use crate::reconcile::room;
 use crate::reconcile::sidecars::Member;
 
 /// After this many consecutive failed pulls, the failure counts as persistent. Another host may have the image.
@@ -20,6 +21,7 @@ const MAX_MESSAGE: usize = 4096;
 #[must_use]
 pub fn report(want: &Assignment, have: &Observed, inputs: PlanInputs<'_>) -> Report {
     let PlanInputs { memory, pulled, .. } = inputs;
+    let surplus = room::surplus(want, have, inputs);
     let mut tasks: BTreeMap<TaskId, TaskStatus> = want
         .tasks
         .iter()
@@ -28,6 +30,9 @@ pub fn report(want: &Assignment, have: &Observed, inputs: PlanInputs<'_>) -> Rep
             let mut status = status(Member { task: *task, assigned, want, have, inputs }, &memory);
             status.prepared = assigned.held && pulled.contains(task);
             status.lacks_image = memory.failed_pulls >= TOO_MANY_PULLS;
+            if surplus.contains(task) {
+                status.message = room::reason(have);
+            }
             let missing = assigned.claim.as_ref().and_then(|claim| claim.missing(&have.inventory));
             if assigned.desired == DesiredState::Running && !status.phase.is_terminal() && status.pid.is_none() {
                 status.message = missing.map(|name| missing_volume(name, &have.inventory.standbys)).or(status.message);

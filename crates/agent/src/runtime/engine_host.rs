@@ -6,6 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use nix::sys::resource::{Resource, getrlimit};
 use stack_api::bodies::LogQuery;
 use stack_api::clock::now;
 use stack_api::error::full_text;
@@ -462,6 +463,7 @@ impl Host for EngineHost {
             containers,
             image_sizes: inventory.images.iter().filter_map(size).collect(),
             inventory,
+            open_files: getrlimit(Resource::RLIMIT_NOFILE).ok().map(|(soft, _)| soft),
             ..Observed::default()
         }
     }

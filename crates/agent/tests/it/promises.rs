@@ -33,6 +33,24 @@ fn task_is_pulled_created_and_started() {
 }
 
 #[test]
+fn tasks_beyond_the_limit_of_open_files_wait_and_say_so() {
+    let mut agent = LoneAgent::default();
+    agent.host.open_files = Some(16);
+    (1..=3).for_each(|number| agent.assign_of(&format!("app/web{number}"), number, web()));
+    agent.settle();
+    assert_eq!([1, 2, 3].map(|number| agent.runs(number)), [true, true, false]);
+    assert!(agent.says(3).message.as_ref().is_some_and(|text| text.contains("16 files, enough for 2 tasks")));
+
+    agent.assign_of("app/web1", 4, web());
+    agent.settle();
+    assert!(agent.runs(4) && !agent.runs(3), "a successor shares the room of its slot");
+
+    agent.want.tasks.remove(&task(2));
+    agent.settle();
+    assert!(agent.runs(3));
+}
+
+#[test]
 fn task_serves_after_its_post_start_commands_finish() {
     let mut agent = running(web().post_start(&["warm-up"]));
     assert!(agent.says(1).ready);
