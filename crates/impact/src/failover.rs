@@ -58,9 +58,9 @@ pub fn successor(state: &State, group: &Group, time: Timestamp) -> Result<NodeId
             _ if state.controllers.len() < MIN_CONTROLLERS => TOO_FEW_CONTROLLERS,
             true if !state.is_up(group.source) => "its host was lost before it had confirmed a new lease",
             true => {
-                "its host has not confirmed the lease; a container from an earlier release needs a restart for that"
+                "its host has not confirmed the lease yet; if that lasts, restart containers that an earlier release has started"
             }
-            false if group.mirrored.is_empty() => "no host that is up has a complete standby copy",
+            false if group.mirrored.is_empty() => "its next standby copy is not complete yet",
             false => "its standby copy is not in sync",
         };
         return Err(reason.to_owned());

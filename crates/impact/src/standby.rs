@@ -17,6 +17,9 @@ use stack_planner::volumes::{self, CopyState, KeptReason, VolumeCopy, inventory,
 /// A copy is overdue when it is this much older than three intervals.
 const GRACE: Milliseconds = Milliseconds::from_seconds(60);
 
+/// How long a volume that is mirrored or should fail over waits for the host of its copy, which needs only the changes.
+const REBOOT: Milliseconds = Milliseconds::from_seconds(60);
+
 /// The search for a host with room visits the tasks of each, and is repeated at every change of the state.
 const MAX_EXAMINED: usize = 64;
 
@@ -154,6 +157,13 @@ impl Group {
         !self.spec.auto_failover || (accepts_tasks && self.stranded_on(state, node).is_none())
     }
 
+    /// Whether a node has been down for so long that any other one is preferred.
+    #[must_use]
+    pub fn gives_up(&self, state: &State, node: NodeId, now: Timestamp) -> bool {
+        let is_late = state.nodes.get(&node).is_none_or(|node| now.since(node.readiness_since) >= REBOOT);
+        (self.spec.auto_failover || !self.mirrored.is_empty()) && !state.is_up(node) && is_late
+    }
+
     /// The copy that a node has reported.
     #[must_use]
     pub fn copy_on<'a>(&self, state: &'a State, node: NodeId) -> Option<&'a StandbyCopy> {
@@ -200,7 +210,8 @@ impl Group {
         // The hash spreads the groups over the hosts, and is stable while a first round starts.
         let rank = |node: &&Node| {
             let taken_at = self.copy_on(state, node.id).map(|copy| copy.taken_at);
-            (self.suits_failover(state, node.id), taken_at, Digest::of(format!("{} {}", self.name, node.id).as_bytes()))
+            let hash = Digest::of(format!("{} {}", self.name, node.id).as_bytes());
+            (!self.gives_up(state, node.id, now), self.suits_failover(state, node.id), taken_at, hash)
         };
         let mut usable: Vec<&Node> = state.nodes.values().filter(is_usable).collect();
         usable.sort_by_cached_key(rank);

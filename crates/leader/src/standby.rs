@@ -13,9 +13,6 @@ use stack_planner::volumes::{CopyState, KeptReason, inventory, pairing, reconcil
 /// Each attempt may send the whole volume and pause its services.
 const FULL_DISK_RETRY: Milliseconds = Milliseconds::from_seconds(600);
 
-/// How long an unprotected mirror waits for the host of its replica, which needs only the changes, before it fills another.
-const REBOOT: Milliseconds = Milliseconds::from_seconds(60);
-
 /// A job that the leader runs for as long as the state requires it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum StandbyStep {
@@ -88,13 +85,11 @@ pub fn targets(state: &State, full: &FullDisks, now: Timestamp) -> Vec<(Group, O
         let moving = group.mirrored.iter().find_map(|name| state.nodes.get(&state.volumes.get(name)?.moving()?.to));
         let moving = moving.filter(|node| group.can_mirror_to(state, node)).map(|node| node.id);
         let mut candidates = group.candidates(state, now);
-        // A mirror has one replica, and stays with it while that catches up. Nor does it wait for a host that is down, if another is up.
+        // A mirror has one replica, and stays with it while that catches up.
         let paired = group.mirrored.iter().find_map(|name| Some(pairing::of(state, name)?.terms.standby));
         if !group.mirrored.is_empty() {
-            let is_back =
-                |node: NodeId| state.nodes.get(&node).is_some_and(|node| now.since(node.readiness_since) < REBOOT);
             candidates.sort_by_key(|node| {
-                (!(state.is_up(*node) || is_back(*node)), !group.suits_failover(state, *node), Some(*node) != paired)
+                (group.gives_up(state, *node, now), !group.suits_failover(state, *node), Some(*node) != paired)
             });
             group.prefer_room(state, &mut candidates);
         }
