@@ -12,7 +12,7 @@ mod unshared;
 
 use std::collections::BTreeMap;
 
-use stack_model::{Contents, Origin, ServiceKey, StackSpec};
+use stack_model::{Contents, Origin, ServiceKey, StackName, StackSpec};
 use stack_planner::State;
 
 pub use self::detached::dropped_anonymous_mounts;
@@ -37,10 +37,16 @@ pub fn of_stack(
         schedules::competing(state, spec, sees),
         schedules::shorter_retention(deployed, spec),
         schedules::lost_standbys(deployed, spec),
+        schedules::lost_by_other_stacks(state, &spec.name, Some(spec), sees),
         crate::failover::warnings(state, deployed, spec),
         canaries::of_renames(deployed, spec),
     ]
     .concat()
+}
+
+/// For `stack rm`.
+pub fn of_removal(state: &State, stack: &StackName, sees: &dyn Fn(&str) -> bool) -> Vec<String> {
+    schedules::lost_by_other_stacks(state, stack, None, sees)
 }
 
 #[must_use]

@@ -166,16 +166,18 @@ pub async fn deploy(session: &Session, arguments: DeployArguments) -> Result<Exi
 
 /// A host may fail after the release, while the command waits for the proxies and certificates.
 async fn warn_of_outages(client: &Client, stack: &StackName, only: Option<&BTreeSet<ServiceKey>>) {
-    let services: Vec<ServiceView> = client.invoke(routes::SERVICES, &[], QUICK).await.unwrap_or_default();
+    let services = client.invoke(routes::SERVICES, &[], QUICK).await;
+    let services: Vec<ServiceView> = crate::lookup::for_warnings(services).unwrap_or_default();
     let is_meant = |key: &ServiceKey| key.stack == *stack && only.is_none_or(|keys| keys.contains(key));
-    let is_down = |service: &&ServiceView| {
-        service.ready == 0
-            && service.desired > 0
-            && !(service.converged || service.removing || service.mode.contains("job"))
-    };
-    for service in services.iter().filter(|service| is_meant(&service.key)).filter(is_down) {
+    for service in services.iter().filter(|service| is_meant(&service.key) && has_outage(service)) {
         output::warning(&format!("{} has no ready task now; `stack status` shows why", service.key));
     }
+}
+
+fn has_outage(service: &ServiceView) -> bool {
+    service.ready == 0
+        && service.desired > 0
+        && !(service.converged || service.removing || service.mode.contains("job"))
 }
 
 /// Drops the builds and uploads that the services named with `--service` do not need.
@@ -360,6 +362,12 @@ pub async fn remove(session: &Session, stack: &str, detach: bool, timeout: Durat
     if !kept.is_empty() {
         output::progress(&format!("volumes kept: {}", kept.join(" ")));
         output::hint("`stack volume rm NAME` deletes a volume and its data");
+    }
+    let is_only_its = |volume: &&VolumeView| volume.services.iter().all(|service| service.stack.as_str() == stack);
+    let copied = volumes.iter().filter(is_of_it).filter(is_only_its).filter(|volume| volume.standby.is_some());
+    let copied: Vec<&str> = copied.map(|volume| volume.name.as_str()).collect();
+    if !copied.is_empty() {
+        output::progress(&format!("standby copies deleted: {}", copied.join(" ")));
     }
     if detach {
         return Ok(ExitCode::Done);

@@ -267,8 +267,11 @@ pub async fn plan(
 
 pub async fn remove(context: &Context, stack: StackName) -> Result<WrittenWithWarnings, Failure> {
     let before = context.store.state();
+    let unprotected = data_warnings::of_removal(context, &before, &stack);
     let written = context.write(Command::RemoveStack { stack: stack.clone() }).await?;
-    Ok(releases::with_interrupted_jobs(context, &before, [stack].into(), written).await)
+    let mut written = releases::with_interrupted_jobs(context, &before, [stack].into(), written).await;
+    written.data_warnings.extend(unprotected);
+    Ok(written)
 }
 
 pub async fn status(context: &Context, name: StackName, query: StatusQuery) -> Result<StackStatus, Failure> {

@@ -3,8 +3,10 @@
 use std::collections::BTreeSet;
 
 use crate::backups;
-use stack_model::StackSpec;
+use stack_model::spec::VolumeSpec;
+use stack_model::{StackName, StackSpec};
 use stack_planner::State;
+use stack_planner::volumes::copies;
 
 use super::mounted::{Mounted, mounted};
 
@@ -41,4 +43,33 @@ pub(super) fn lost_standbys(deployed: Option<&StackSpec>, spec: &StackSpec) -> V
     let had_one = |key: &String| deployed.and_then(|old| old.volumes.get(key)).is_some_and(|old| old.standby.is_some());
     let lost = spec.volumes.iter().filter(|(key, volume)| volume.standby.is_none() && had_one(key));
     lost.map(|(key, _)| format!("volume `{key}` loses its `x-stack-standby`")).collect()
+}
+
+/// Volumes that other stacks go on using, and that only this stack protects. `next` is `None` for its removal.
+pub(super) fn lost_by_other_stacks(
+    state: &State,
+    stack: &StackName,
+    next: Option<&StackSpec>,
+    sees: &dyn Fn(&str) -> bool,
+) -> Vec<String> {
+    let mounted_by =
+        |stack: &StackName| state.stacks.get(stack).filter(|one| !one.removing).map(|one| mounted(&one.spec));
+    let (before, after) = (mounted_by(stack).unwrap_or_default(), next.map(mounted).unwrap_or_default());
+    let warning = |(old, key): (&Mounted<'_>, &str)| {
+        let sets_it = |one: &Mounted<'_>| one.name == old.name && protections(one.volume).any(|other| other == key);
+        let users = copies::deployed_users(state, &old.name).into_iter().map(|(user, ..)| user);
+        let others: Vec<_> = users.filter(|user| user.stack != *stack).collect();
+        let theirs: Vec<_> = others.iter().filter_map(|user| mounted_by(&user.stack)).flatten().collect();
+        let user = others.first().filter(|_| sees(&old.name) && !after.iter().chain(&theirs).any(sets_it))?;
+        Some(format!(
+            "volume {} loses its `{key}`, although {user} still uses it: add that key to the volume in stack {}",
+            old.name, user.stack
+        ))
+    };
+    let protected = before.iter().flat_map(|old| protections(old.volume).map(move |key| (old, key)));
+    protected.filter_map(warning).collect::<BTreeSet<_>>().into_iter().collect()
+}
+
+fn protections(volume: &VolumeSpec) -> impl Iterator<Item = &'static str> + use<> {
+    volume.standby.map(|_| "x-stack-standby").into_iter().chain(volume.backup.as_ref().map(|_| "x-stack-backup"))
 }

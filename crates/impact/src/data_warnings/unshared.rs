@@ -84,8 +84,13 @@ pub(super) fn volumes(state: &State, old: Option<&StackSpec>, spec: &StackSpec) 
                 && (other.writes || one.writes)
                 && spec.services.get(other.service).is_some_and(may_join)
         };
-        let is_grouped =
-            may_join(service) && all.iter().any(is_peer) && copies::current_nodes(state, &one.name).len() < 2;
+        let has_foreign_peer = || {
+            let mut users = copies::deployed_users(state, &one.name).into_iter();
+            one.writes && users.any(|(key, other, _)| key.stack != spec.name && may_join(&other.spec))
+        };
+        let is_grouped = may_join(service)
+            && (all.iter().any(is_peer) || has_foreign_peer())
+            && copies::current_nodes(state, &one.name).len() < 2;
         let holders = Some(copies::irreplaceable(state, &one.name)).filter(|nodes| !nodes.is_empty())?;
         let allowed = || state.nodes.values().filter(|node| matches_constraints(node, service));
         if is_grouped || allowed().all(|node| holders.contains(&node.id)) {

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use stack_impact::data_warnings;
 use stack_impact::failover::{awaits_successor, disarmed_by, split_by_scaling, status, warnings};
 use stack_leader::failover::{Arbiter, extend};
 use stack_leader::standby::{FullDisks, targets};
@@ -471,6 +472,54 @@ fn a_global_service_cannot_end_the_failover_of_a_volume() {
         assert!(found.is_some_and(|reason| reason.contains("tool/db is global")), "{stack}");
     }
     assert!(pair.obstacle().is_some_and(|reason| reason.contains("global service")), "{:?}", pair.obstacle());
+}
+
+#[test]
+fn a_stack_that_ends_the_protection_of_another_is_warned() {
+    let Pair { mut cluster, .. } = Pair::new(None);
+    let (shop, sees) = (stack_name("shop"), |_: &str| true);
+    assert_eq!(data_warnings::of_removal(&cluster.state, &shop, &sees), [""; 0]);
+    let standby = cluster.state.stacks[&shop].spec.volumes["rows"].standby;
+    for (standby, is_warned) in [(None, true), (standby, false)] {
+        let external = VolumeSpec { name: Some(VOLUME.to_owned()), external: true, standby, ..VolumeSpec::default() };
+        let mut tool = with_volumes(service("tool"), &["rows"], &external);
+        tool.name = stack_name("tool");
+        cluster.deploy(tool);
+        let without_mount = with_volumes(service("db"), &[], &VolumeSpec::default());
+        let deployed = data_warnings::of_stack(&cluster.state, (&without_mount, &Default::default()), None, &sees);
+        for found in [data_warnings::of_removal(&cluster.state, &shop, &sees), deployed] {
+            assert_eq!(found.join("\n").contains("although tool/db still uses it"), is_warned, "{found:?}");
+        }
+    }
+}
+
+#[test]
+fn replicas_stay_with_a_volume_that_another_stack_mounts() {
+    let Pair { mut cluster, holder, .. } = Pair::new(None);
+    let external = VolumeSpec { name: Some(VOLUME.to_owned()), external: true, ..VolumeSpec::default() };
+    let mut tool = with_volumes(service("tool"), &["rows"], &external);
+    tool.name = stack_name("tool");
+    cluster.deploy(tool);
+    cluster.settle_over_time();
+    for scaled in ["tool/db", "shop/db"] {
+        let replicas = BTreeMap::from([(key(scaled), 3)]);
+        let found = data_warnings::of_scaling(&cluster.state, &replicas).join("\n");
+        assert!(found.contains("write to the same files"), "{scaled}: {found}");
+        cluster.must(Command::Scale { replicas });
+        cluster.settle_over_time();
+        assert_eq!(Vec::from_iter(cluster.active(scaled).iter().map(|task| task.node)), [node(holder); 3], "{scaled}");
+    }
+}
+
+#[test]
+fn rounds_go_to_another_host_a_minute_after_theirs_is_lost() {
+    let mut pair = Pair::new(Some(20));
+    let target = |pair: &Pair| targets(&pair.cluster.state, &FullDisks::default(), pair.cluster.now).remove(0).1;
+    pair.cluster.set_readiness(pair.standby, Readiness::Down);
+    pair.run(59_000);
+    assert_eq!(target(&pair), Some(node(pair.standby)));
+    pair.run(1000);
+    assert_eq!(target(&pair), Some(node(6 - pair.holder - pair.standby)));
 }
 
 #[test]
