@@ -567,6 +567,8 @@ impl Engine {
                     error: Some(error.full_text()),
                 };
                 slot.waiting.dismiss();
+                // A start that fails in its preparation has not saved the record, and the container would pass for one that never ran.
+                Arc::make_mut(&mut slot.data.lock().record).previous_run = record.previous_run;
                 if again {
                     self.restart_by_policy(&slot, &status);
                 }

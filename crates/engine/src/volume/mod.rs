@@ -386,13 +386,9 @@ impl Volumes {
     /// A container that has run with a volume must not continue with a new, empty one.
     pub(crate) fn check_remains(&self, name: &str) -> Result<(), VolumeError> {
         self.check_not_superseded(name)?;
-        match self.inspect(name) {
-            // Data without a record gets a new one.
-            Err(VolumeError::Missing { name }) if !self.root.join(&name).join("_data").exists() => {
-                Err(VolumeError::Gone { name })
-            }
-            _ => Ok(()),
-        }
+        let Err(VolumeError::Missing { name }) = self.inspect(name) else { return Ok(()) };
+        // Data without a record gets a new one.
+        if self.root.join(&name).join("_data").exists() { Ok(()) } else { Err(VolumeError::Gone { name }) }
     }
 
     /// Mounts a volume's backing storage, if it has any, for a starting container.

@@ -371,10 +371,12 @@ fn use_docker_on_a_former_holder(loss: &str, remedy: &str) {
         state.contains("continues on another host").then_some(()).ok_or(state)
     });
     let run = ["run", "--rm", "-v", "shop_orders:/data", &image, "true"];
-    for words in [&["start", "side"][..], &["cp", "side:/data", "-"], &run, &["volume", "create", "shop_orders"]] {
+    let start = ["start", "side"];
+    for words in [&start[..], &start, &["cp", "side:/data", "-"], &run, &["volume", "create", "shop_orders"]] {
         let output = on_holder(words);
         assert!(!output.status.success() && text(&output).contains("continues on another host"), "{}", text(&output));
     }
+    assert!(text(&on_holder(&["inspect", "-f", "{{.State.Status}}", "side"])).contains("exited"));
     assert!(on_holder(&["volume", "prune", "-af"]).status.success());
     let of_orders = |names: &str| names.matches("shop_orders").count();
     assert_eq!((of_orders(&before), of_orders(&volumes())), (1, 1));
@@ -384,7 +386,7 @@ fn use_docker_on_a_former_holder(loss: &str, remedy: &str) {
         site.cluster.stack_ok(&["volume", "prune", "--yes"]);
         Some(volumes()).filter(|names| of_orders(names) == 0).ok_or(())
     });
-    let started = text(&on_holder(&["start", "always"]));
+    let started = text(&on_holder(&start));
     assert!(started.contains("is no longer on this host"), "{started}");
     site.cluster.down();
 }

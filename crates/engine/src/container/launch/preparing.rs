@@ -188,7 +188,7 @@ impl Launcher {
         for volume in spec::volumes(id, config, &record.image) {
             let owner = volume.anonymous.then_some(id.as_str());
             let failed = |source| StartError::Volume { id: id.clone(), source };
-            if !volume.anonymous && (record.previous_run.is_some() || record.restarts > 0) {
+            if !volume.anonymous && record.starts > 1 {
                 self.volumes.check_remains(&volume.name).map_err(failed)?;
             }
             let data = self.volumes.ensure_own(&volume.name, &volume.description, owner).map_err(failed)?;
