@@ -138,6 +138,7 @@ impl ImageStore {
         let image = self.inner.commit(base, name.clone(), changes, layer)?;
         if let Some(name) = name {
             self.inner.emit_image_event(&image, &familiar(&name), ImageEvent::Tagged);
+            self.inner.new_names.announce([(&name, &image.digest)]);
         }
         Ok(image)
     }

@@ -67,7 +67,10 @@ impl ImageStore {
         let (writer, mut blocking) = channel();
         let inner = Arc::clone(&self.inner);
         let work = stack_spawn::spawn_blocking(move || {
-            inner.import(&mut blocking, name, &changes).map_err(LoadError::detect_disk_full)
+            let image = inner.import(&mut blocking, name.clone(), &changes).map_err(LoadError::detect_disk_full)?;
+            drop(blocking);
+            inner.new_names.announce(name.iter().map(|name| (name, &image.digest)));
+            Ok(image)
         });
         let image = finish(pump(reader, writer).await, work.await)?;
         self.inner.emit_image_event(&image, image.id.as_str(), ImageEvent::Imported);

@@ -111,7 +111,13 @@ impl ImageStore {
     ) -> Result<Vec<Image>, LoadError> {
         let (writer, mut blocking) = channel();
         let inner = Arc::clone(&self.inner);
-        let work = stack_spawn::spawn_blocking(move || inner.load(&mut blocking).map_err(LoadError::detect_disk_full));
+        let work = stack_spawn::spawn_blocking(move || {
+            let images = inner.load(&mut blocking).map_err(LoadError::detect_disk_full)?;
+            drop(blocking);
+            let names = images.iter().flat_map(|image| image.references.iter().map(|name| (name, &image.digest)));
+            inner.new_names.announce(names);
+            Ok(images)
+        });
         let images = finish(pump(reader, writer).await, work.await)?;
         for image in &images {
             self.inner.emit_image_event(image, image.id.as_str(), ImageEvent::Loaded);

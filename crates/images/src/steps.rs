@@ -118,6 +118,7 @@ impl ImageStore {
         for name in &tags {
             self.inner.emit_image_event(&image, &familiar(name), ImageEvent::Tagged);
         }
+        self.inner.new_names.announce(tags.iter().map(|name| (name, &image.digest)));
         Ok(image)
     }
 }

@@ -163,6 +163,7 @@ pub(super) struct Inner {
     pub(super) registries: Registries,
     pub(super) platform: Platform,
     pub(super) emitter: EventEmitter,
+    pub(super) new_names: Arc<super::new_names::NewNames>,
     /// In-flight blob downloads for task images.
     pub(super) arrivals: InFlightBlobs,
     /// The manifests that were chosen from indexes for other platforms. Those indexes are not stored.
@@ -207,6 +208,7 @@ impl ImageStore {
             registries,
             platform,
             emitter: EventEmitter::default(),
+            new_names: Arc::default(),
             arrivals: InFlightBlobs::default(),
             chosen_manifests: Mutex::default(),
             peers: Mutex::default(),
@@ -309,7 +311,7 @@ impl ImageStore {
         Ok(lease)
     }
 
-    /// Adds a name to an image.
+    /// Adds a name to an image. Blocking.
     ///
     /// # Errors
     /// Fails if there is no such image, the name contains a digest, or the records cannot be written.
@@ -324,6 +326,7 @@ impl ImageStore {
         let record = record.ok_or_else(|| GetError::from(SelectError::Missing { text: text.to_owned() }))?;
         self.inner.records.put(record, std::slice::from_ref(&name), &[])?;
         self.inner.emit(record, &familiar(&name), ImageEvent::Tagged);
+        self.inner.new_names.announce([(&name, &record.manifest)]);
         Ok(())
     }
 

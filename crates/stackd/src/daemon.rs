@@ -730,7 +730,7 @@ impl Daemon {
             Arc::clone(&session),
             self.member_tasks.token(),
         ));
-        self.member_tasks.spawn(loaded.run(self.engine.clone(), self.member_tasks.token()));
+        self.member_tasks.spawn(loaded.run(self.member_tasks.token()));
         if let Some(member) = self.member.lock().await.as_mut() {
             member.session = Some(Arc::clone(&session));
             member.host = Some(host);

@@ -10,6 +10,7 @@ use stack_testenv::root::{busybox_tar, busybox_tar_file};
 use crate::cluster;
 use crate::failures::gateway;
 use crate::forwarder::Forwarder;
+use crate::standalone::docker;
 
 const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
 const INDEX: &str = "application/vnd.oci.image.index.v1+json";
@@ -113,6 +114,44 @@ fn deploy(cluster: &NamespacedCluster, image: &str) -> (bool, String) {
 fn assert_deploy(cluster: &NamespacedCluster, image: &str, succeeds: bool, part: &str) {
     let (success, output) = deploy(cluster, image);
     assert!(success == succeeds && output.contains(part), "{image}, expected `{part}`: {output}");
+}
+
+#[test]
+fn a_deploy_finds_each_name_that_a_docker_client_has_just_given() {
+    stack_testenv::require(&["docker"]);
+    let registry = Registry::start().unwrap();
+    let (cluster, address, _forwarder) = host_with(&registry, &[]);
+    let run = |words: &[&str]| {
+        let output = docker(&cluster, "node1", words);
+        assert!(output.status.success(), "{}", text(&output));
+    };
+    let mut known = Vec::new();
+    for version in 1..=4 {
+        let file = cluster.file("Dockerfile", &format!("FROM scratch\nENV VERSION={version}\nCOPY Dockerfile /"));
+        let context = cluster.scratch().join("context");
+        std::fs::create_dir_all(&context).unwrap();
+        std::fs::copy(file, context.join("Dockerfile")).unwrap();
+        let tag = format!("ci:{version}");
+        run(&["build", "-t", &tag, "-t", "ci:latest", "-t", "ci:stable", context.to_str().unwrap()]);
+        let digests = ["ci:stable", "ci:latest", &tag].map(|image| {
+            let (_, output) = deploy(&cluster, image);
+            output.split_once("sha256:").unwrap_or_else(|| panic!("{output}")).1[..64].to_owned()
+        });
+        assert!(
+            digests.iter().all(|digest| *digest == digests[2] && !known.contains(digest)),
+            "{version}: {digests:?}"
+        );
+        known.extend(digests);
+    }
+    run(&["tag", "ci:1", "ci:latest"]);
+    assert_deploy(&cluster, "ci:latest", true, &known[0]);
+
+    let pulled = format!("{address}/app:1");
+    let digest = registry.put_image("app", "1", &layer(&[("version", "0")]), &json!({})).unwrap();
+    run(&["pull", &pulled]);
+    run(&["tag", &pulled, "ci:latest"]);
+    assert_deploy(&cluster, "ci:latest", true, &digest);
+    cluster.down();
 }
 
 #[test]

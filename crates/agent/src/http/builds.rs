@@ -344,7 +344,7 @@ pub(crate) fn written(line: &BuildLine) -> io::Result<Bytes> {
 
 /// Registers the image with the cluster, so that other hosts can fetch it.
 async fn declared(loaded: &Loaded, image: &Image, build: &Digest) -> BuildLine {
-    match loaded.declare(std::slice::from_ref(image), Some(build), REGISTER_TIMEOUT).await {
+    match loaded.declare(image, build, REGISTER_TIMEOUT).await {
         Ok(()) => BuildLine::Image(view(image)),
         Err(reason) => unknown(&reason),
     }

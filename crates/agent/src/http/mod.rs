@@ -64,7 +64,6 @@ pub fn host_routes(
     let shared = (engine.clone(), loaded.sharing().clone());
     let sending = sender::Sender::new(engine.clone(), saver.hooks_running.clone());
     let receiving = receiver::Receiver::new(engine.clone(), loaded.sharing().clone(), failover.clone());
-    let loading = (engine.clone(), loaded.clone());
     let examined = (engine.clone(), networks.clone(), context);
     let one_off = OneOff::new(engine.clone(), relative.clone(), networks.clone(), examined.2.node);
     vec![
@@ -76,8 +75,8 @@ pub fn host_routes(
         handle(api::HOST_BUILD_PRUNE, builds::prune).with_state(builds.clone()),
         handle(api::HOST_IMAGES, images).with_state(engine.clone()),
         handle(api::HOST_IMAGE, image).with_state(engine.clone()),
-        handle(api::HOST_IMAGE_LOAD, load).with_state(loading.clone()),
-        handle(api::HOST_IMAGE_IMPORT, import).with_state(loading.clone()),
+        handle(api::HOST_IMAGE_LOAD, load).with_state(engine.clone()),
+        handle(api::HOST_IMAGE_IMPORT, import).with_state(engine.clone()),
         handle(api::HOST_IMAGE_PULL, pull).with_state(engine.clone()),
         handle(api::HOST_IMAGE_REMOVE, remove).with_state(engine.clone()),
         handle(api::HOST_BLOB, blob).with_state(shared.clone()),
@@ -167,15 +166,14 @@ async fn image(State(engine): State<Engine>, Query(query): Query<ImageQuery>) ->
     Ok(Json(view(&image)))
 }
 
-async fn load(State((engine, loaded)): State<(Engine, Loaded)>, body: Body) -> Result<Json<Vec<ImageView>>, Rejection> {
+async fn load(State(engine): State<Engine>, body: Body) -> Result<Json<Vec<ImageView>>, Rejection> {
     let images =
         engine.images().load(reader(body)).await.map_err(|error| Rejection::of(ErrorCode::Unprocessable, &error))?;
-    loaded.emit_now(&images).await;
     Ok(Json(images.iter().map(view).collect()))
 }
 
 async fn import(
-    State((engine, loaded)): State<(Engine, Loaded)>,
+    State(engine): State<Engine>,
     Query(query): Query<ImportQuery>,
     body: Body,
 ) -> Result<Json<ImageView>, Rejection> {
@@ -198,7 +196,6 @@ async fn import(
         .import(reader(body), Some(&reference), changes)
         .await
         .map_err(|error| Rejection::of(ErrorCode::Unprocessable, &error))?;
-    loaded.emit_now(std::slice::from_ref(&image)).await;
     Ok(Json(view(&image)))
 }
 

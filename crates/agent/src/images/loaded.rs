@@ -3,17 +3,14 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use stack_api::ClientError;
 use stack_api::error::full_text;
 use stack_api::session::{KnownManifest, RegistryAnswer, RegistryQuestion};
 use stack_engine::Engine;
-use stack_engine::container::EventKind;
-use stack_engine::events::{EventData, ImageEvent};
-use stack_images::{Bundle, Image, ImageStore, Origin};
+use stack_images::{Bundle, Image, ImageStore, NewName, Origin};
 use stack_model::{Digest, ManifestSummary, Reference};
-use tokio::sync::broadcast::error::RecvError;
 use tokio_util::sync::CancellationToken;
 
 use crate::images::copies::{content, pin_name};
@@ -22,10 +19,8 @@ use crate::session::Session;
 
 /// Maximum manifest size.
 const MANIFEST_LIMIT: u64 = 4 << 20;
-/// How long a load waits for the cluster to register the image.
-const REGISTER_TIMEOUT: Duration = Duration::from_secs(5);
-/// Retry delay after a failure.
-const RETRY: Duration = Duration::from_secs(5);
+/// Retry delay after a failure. Until then, a deploy finds the earlier image of a name.
+const RETRY: Duration = Duration::from_secs(1);
 const ELECTION_RETRY: Duration = Duration::from_millis(250);
 
 /// Registers local-only images with the cluster. Cheap to clone.
@@ -33,21 +28,14 @@ const ELECTION_RETRY: Duration = Duration::from_millis(250);
 pub struct Loaded {
     images: ImageStore,
     sharing: Sharing,
-    /// The names already reported to the cluster.
-    told: Arc<parking_lot::Mutex<BTreeMap<String, Reported>>>,
+    /// The names already reported to the cluster, with their manifests.
+    told: Arc<parking_lot::Mutex<BTreeMap<String, Digest>>>,
     /// Serializes the reports.
     turn: Arc<tokio::sync::Mutex<()>>,
 }
 
-/// The last report about a name.
-#[derive(Clone)]
-struct Reported {
-    manifest: Digest,
-    at: SystemTime,
-}
-
-/// The load times of images loaded by this process, by id or familiar name.
-type Fresh = BTreeMap<String, SystemTime>;
+/// The names that users have just given. They replace those of the cluster.
+type Fresh = BTreeMap<String, NewName>;
 
 /// An image and one of its names.
 struct Named {
@@ -56,28 +44,32 @@ struct Named {
     tag: String,
     manifest: KnownManifest,
     is_fresh: bool,
+    is_pulled: bool,
 }
 
-/// The names of local-only images that have not been reported since they were loaded.
-fn named(images: &ImageStore, reported: &BTreeMap<String, Reported>, fresh: &Fresh) -> Result<Vec<Named>, String> {
+/// The names that are fresh or belong to the `built` image, and those of local-only images that have not been reported.
+fn named(
+    images: &ImageStore,
+    reported: &BTreeMap<String, Digest>,
+    fresh: &Fresh,
+    built: Option<&Digest>,
+) -> Result<Vec<Named>, String> {
     let all = images.list().map_err(|error| full_text(&error))?;
     let mut found = Vec::new();
-    for image in all.iter().filter(|image| image.origin != Origin::Registry) {
+    for image in &all {
         for name in &image.references {
             let Ok(reference) = name.parse::<Reference>() else { continue };
-            let loaded = fresh.get(image.id.as_str()).max(fresh.get(&reference.familiar()));
-            let is_told = |reported: &Reported| {
-                reported.manifest == image.digest && loaded.is_none_or(|loaded| *loaded < reported.at)
-            };
-            if reported.get(name).is_some_and(is_told) {
+            let is_fresh =
+                built == Some(&image.digest) || fresh.get(name).is_some_and(|new| new.manifest == image.digest);
+            let is_pulled = image.origin == Origin::Registry;
+            if !is_fresh && (is_pulled || reported.get(name) == Some(&image.digest)) {
                 continue;
             }
             let Some(tag) = reference.tag().map(str::to_owned) else { continue };
             let text = images.read_blob(&image.digest, MANIFEST_LIMIT).map_err(|error| full_text(&error))?;
             let summary = ManifestSummary::read(None, &text).map_err(|error| full_text(&error))?;
             let manifest = KnownManifest { digest: image.digest.clone(), summary };
-            let is_fresh = loaded.is_some();
-            found.push(Named { name: name.clone(), repository: reference.name(), tag, manifest, is_fresh });
+            found.push(Named { name: name.clone(), repository: reference.name(), tag, manifest, is_fresh, is_pulled });
         }
     }
     Ok(found)
@@ -91,6 +83,13 @@ async fn ask_patiently(session: &Session, question: RegistryQuestion) -> Result<
             answer => return answer,
         }
     }
+}
+
+async fn has_name(session: &Session, repository: &str, tag: &str) -> Result<bool, String> {
+    let question =
+        RegistryQuestion::Manifest { repository: repository.to_owned(), tag: Some(tag.to_owned()), digest: None };
+    let answer = session.ask_registry(question).await.map_err(|error| full_text(&error))?;
+    Ok(matches!(answer, RegistryAnswer::Manifests { .. }))
 }
 
 impl Loaded {
@@ -107,21 +106,24 @@ impl Loaded {
     }
 
     /// Registers this host's image names with the cluster. A name that the cluster already has is overwritten only if
-    /// the image was just loaded. After a build, `built` holds the image digest and the digest of the build's inputs.
+    /// it is fresh. After a build, `built` holds the image digest and the digest of the build's inputs.
     async fn register(&self, fresh: Fresh, built: Option<(&Digest, &Digest)>) -> Result<(), String> {
         let _turn = self.turn.lock().await;
-        let mut reported = self.told.lock().clone();
-        // Report the image again, since its name may have been reported meanwhile without the build identity.
-        reported.retain(|_, reported| built.is_none_or(|(image, _)| reported.manifest != *image));
-        let images = self.images.clone();
-        let found = stack_spawn::spawn_blocking(move || named(&images, &reported, &fresh)).await;
-        for Named { name, repository, tag, manifest, is_fresh } in found.map_err(|error| error.to_string())?? {
+        let (images, reported) = (self.images.clone(), self.told.lock().clone());
+        let image = built.map(|(image, _)| image.clone());
+        let found = stack_spawn::spawn_blocking(move || named(&images, &reported, &fresh, image.as_ref())).await;
+        for Named { name, repository, tag, manifest, is_fresh, is_pulled } in
+            found.map_err(|error| error.to_string())??
+        {
             let Some(session) = self.sharing.session() else { return Err("this host is not in a cluster".to_owned()) };
+            // A pulled image takes a name that the cluster has, as in a rollback by `docker tag`. Other names stay with their registry.
+            if is_pulled && built.is_none() && !has_name(&session, &repository, &tag).await? {
+                continue;
+            }
             let digest = manifest.digest.clone();
             // Pin the content, so that it survives removal of this host's image.
             let blobs = content(&digest, &manifest.summary);
             self.images.pin(&pin_name(&digest), blobs).map_err(|error| full_text(&error))?;
-            let at = SystemTime::now();
             let build = built.filter(|(image, _)| **image == digest).map(|(_, build)| build.clone());
             let question =
                 RegistryQuestion::Put { repository, tag: Some(tag), manifest, only_new: !is_fresh, wait: false, build };
@@ -132,10 +134,7 @@ impl Loaded {
                 session.ask_registry(question).await
             };
             match answer {
-                Ok(RegistryAnswer::Done) => {
-                    let reported = Reported { manifest: digest, at };
-                    self.told.lock().insert(name, reported);
-                }
+                Ok(RegistryAnswer::Done) => drop(self.told.lock().insert(name, digest)),
                 Ok(other) => return Err(format!("unexpected response from the leader: {other:?}")),
                 Err(error) => return Err(full_text(&error)),
             }
@@ -143,15 +142,12 @@ impl Loaded {
         Ok(())
     }
 
-    /// Registers newly created images with the cluster. `build` identifies the build that produced them.
+    /// Registers the names of a built image with the cluster, with the identity of its build.
     ///
     /// # Errors
     /// Fails if they are not registered in time.
-    pub async fn declare(&self, images: &[Image], build: Option<&Digest>, within: Duration) -> Result<(), String> {
-        let now = SystemTime::now();
-        let fresh = images.iter().map(|image| (image.id.to_string(), now)).collect();
-        let built = images.first().map(|image| &image.digest).zip(build);
-        let reported = tokio::time::timeout(within, self.register(fresh, built)).await;
+    pub async fn declare(&self, image: &Image, build: &Digest, within: Duration) -> Result<(), String> {
+        let reported = tokio::time::timeout(within, self.register(Fresh::new(), Some((&image.digest, build)))).await;
         reported.unwrap_or_else(|_| Err("no controller is responding".to_owned()))
     }
 
@@ -212,58 +208,26 @@ impl Loaded {
         Ok(())
     }
 
-    /// Registers newly loaded images with the cluster, waiting briefly for its response.
-    pub async fn emit_now(&self, images: &[Image]) {
-        if let Err(error) = self.declare(images, None, REGISTER_TIMEOUT).await {
-            tracing::warn!(error, "the loaded image is not registered with the cluster yet");
-        }
-    }
-
-    /// Keeps registering local-only images with the cluster until `stop`.
-    pub async fn run(self, engine: Engine, stop: CancellationToken) {
-        let mut events = engine.events().listen();
-        let mut fresh = Fresh::new();
-        loop {
-            let outcome = self.register(fresh.clone(), None).await;
-            let failed = match &outcome {
-                Ok(()) => false,
-                Err(error) => {
-                    tracing::debug!(error, "this host's images are not registered with the cluster yet");
-                    true
-                }
-            };
-            if !failed {
-                fresh.clear();
-            }
-            let update = async {
-                loop {
-                    match events.recv().await {
-                        Ok(event) => {
-                            if let Some(image) = loaded_image(&event.what) {
-                                fresh.insert(image.to_owned(), UNIX_EPOCH + Duration::from_nanos(event.time));
-                                return true;
-                            }
-                        }
-                        Err(RecvError::Lagged(_)) => return true,
-                        Err(RecvError::Closed) => return false,
+    /// Keeps registering local-only images with the cluster until `stop`. Names count as fresh from this call on.
+    pub fn run(self, stop: CancellationToken) -> impl Future<Output = ()> + use<> {
+        let registrar = self.images.registrar();
+        let follow = async move {
+            loop {
+                let fresh = registrar.pending();
+                match self.register(fresh.clone(), None).await {
+                    Ok(()) => {
+                        registrar.confirm(&fresh);
+                        registrar.added().await;
+                    }
+                    Err(error) => {
+                        tracing::debug!(error, "this host's images are not registered with the cluster yet");
+                        let _ = tokio::time::timeout(RETRY, registrar.added()).await;
                     }
                 }
-            };
-            tokio::select! {
-                () = stop.cancelled() => return,
-                goes_on = update => if !goes_on { return },
-                () = tokio::time::sleep(RETRY), if failed => {}
             }
+        };
+        async move {
+            stop.run_until_cancelled(follow).await;
         }
-    }
-}
-
-/// The id or familiar name of an event's image, if the image may be local-only.
-fn loaded_image(data: &EventData) -> Option<&str> {
-    match data {
-        EventData::Image { id, kind: ImageEvent::Loaded | ImageEvent::Imported, .. } => Some(id),
-        EventData::Image { name, kind: ImageEvent::Tagged, .. } => Some(name),
-        EventData::Container { kind: EventKind::Committed { image, .. }, .. } => Some(image),
-        _ => None,
     }
 }
