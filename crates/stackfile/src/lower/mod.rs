@@ -480,7 +480,10 @@ fn volume_options(fields: &Fields<'_>, journal: &mut Journal) -> BTreeMap<String
             "device",
             Code::NotAbsolute,
             "the device of a bind mount must be an absolute path".to_owned(),
-            "use a path that exists on every host".to_owned(),
+            format!(
+                "mount it in the service instead, as `{}:/PATH`, or use a path that exists on every host",
+                text("device")
+            ),
         );
     }
     options

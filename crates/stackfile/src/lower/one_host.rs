@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use stack_model::StackSpec;
-use stack_model::spec::{MountSource, ServiceSpec};
+use stack_model::spec::{MountSource, PublishMode, ServiceSpec};
 use stack_model::swarm::DEFAULT_SOCKETS;
 
 use super::advice::is_pinned;
@@ -15,6 +15,13 @@ use crate::diagnostic::{Journal, Problem};
 const CONSTRAINT: &str = "`deploy: {placement: {constraints: [node.hostname == NAME]}}`";
 
 pub(super) fn advise(spec: &StackSpec, service: &ServiceSpec, fields: &Fields<'_>, journal: &mut Journal) {
+    let has_replicas = service.mode.slots().is_some_and(|slots| slots > 1);
+    let mut shared = service.ports.iter().filter(|port| has_replicas && port.mode == PublishMode::Ingress);
+    if let Some((first, last)) = shared.find_map(|port| port.published_within) {
+        let message = format!("the replicas share one port from {first}-{last}, which balances over all of them");
+        let problem = Problem::new(Code::Differs, fields.key_place("ports"), &fields.path.key("ports"), message);
+        journal.push(problem.hint(format!("publish only {first}, or make a service for each port")));
+    }
     // Its author has thought of several hosts.
     if is_pinned(service) {
         return;

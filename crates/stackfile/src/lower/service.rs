@@ -540,14 +540,18 @@ fn policy(fields: &Fields<'_>, actions: &[&str], journal: &mut Journal) -> Updat
 fn ports(fields: &Fields<'_>, journal: &mut Journal) -> Vec<PublishedPort> {
     let list = fields.path.key("ports");
     let mut ports: Vec<PublishedPort> = Vec::new();
-    let mut taken: TakenPorts<u32> = TakenPorts::new();
+    let mut taken: TakenPorts<(u32, usize)> = TakenPorts::new();
     for (index, node) in fields.items("ports").iter().enumerate() {
         if node.as_mapping().is_none() {
             continue;
         }
         let port = Fields::new(node, list.index(index));
         for port in one_port(&port, node, journal) {
-            if let Some(line) = taken.take(&port, node.place.line) {
+            if let Some((line, first)) = taken.take(&port, (node.place.line, ports.len())) {
+                // As `0.0.0.0:80:80` and `[::]:80:80`. One entry covers both families.
+                if ports.get(first) == Some(&port) {
+                    continue;
+                }
                 journal.push(
                     Problem::new(
                         Code::Conflict,
@@ -626,6 +630,12 @@ fn one_port(fields: &Fields<'_>, node: &Node, journal: &mut Journal) -> Vec<Publ
     let host_ip = fields.node("host_ip").and_then(|node| {
         let text = node.as_text().unwrap_or_default();
         match text.parse::<IpAddr>() {
+            Ok(address) if address == std::net::Ipv6Addr::LOCALHOST => {
+                let message = "the port of a task cannot be published on `::1`";
+                let problem = Problem::new(Code::BadAddress, node.place, &fields.path.key("host_ip"), message);
+                journal.push(problem.hint("publish it on `127.0.0.1` only"));
+                Some(address)
+            }
             // The unspecified address means all of the host's addresses.
             Ok(address) => (!address.is_unspecified()).then_some(address),
             Err(_) => {

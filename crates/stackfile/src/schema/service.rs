@@ -299,7 +299,10 @@ pub(crate) static SERVICE: Object = Object {
         field(
             "volumes_from",
             TEXTS,
-            Refused(ONE_HOST, "use the same named volume in both services"),
+            Refused(
+                ONE_HOST,
+                "repeat the `volumes:` of that service here; services that share a volume run on one host",
+            ),
             "Services to share volumes with",
         ),
         field("working_dir", Text, Applied, "Working directory"),

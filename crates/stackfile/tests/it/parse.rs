@@ -115,6 +115,17 @@ fn the_runtime_is_built_in_unless_another_is_named() {
 }
 
 #[test]
+fn ports_that_compose_accepts_work_or_name_the_edit() {
+    let both = project("name: a\nservices: {a: {image: 'a:1', ports: ['0.0.0.0:80:80', '[::]:80:80']}}").parse();
+    assert_eq!(both, project("name: a\nservices: {a: {image: 'a:1', ports: ['80:80']}}").parse());
+    let loopback = project("name: a\nservices: {a: {image: 'a:1', ports: ['[::1]:80:80']}}").parse().unwrap_err();
+    assert!(loopback.contains("publish it on `127.0.0.1`"), "{loopback}");
+    let (_, warnings) =
+        project("name: a\nservices: {a: {image: 'a:1', scale: 3, ports: ['70-72:80']}}").parse().unwrap();
+    assert!(warnings.contains("the replicas share one port from 70-72"), "{warnings}");
+}
+
+#[test]
 fn selinux_labels_reach_the_spec() {
     let spec = project(
         "services: {web: {image: 'nginx:1', security_opt: ['label=type:web_t', 'label:level:s0:c1,c2'], volumes: ['/a:/a:z', {type: bind, source: /b, target: /b, bind: {selinux: Z}}, '/c:/c']}, free: {image: 'nginx:1', security_opt: ['label=disable']}}",
