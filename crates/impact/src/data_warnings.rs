@@ -35,6 +35,7 @@ pub fn of_stack(
         predecessors::still_writing(state, spec, sees),
         unshared::separated(state, spec, contents),
         schedules::competing(state, spec, sees),
+        schedules::competing_standbys(state, spec, sees),
         schedules::shorter_retention(deployed, spec),
         schedules::lost_standbys(deployed, spec),
         schedules::lost_by_other_stacks(state, &spec.name, Some(spec), sees),

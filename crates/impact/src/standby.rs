@@ -42,21 +42,30 @@ pub(crate) fn is_copied(volume: &VolumeSpec) -> bool {
     !volume.start_empty && !volume.driver_options.contains_key("device")
 }
 
-/// The volumes with `x-stack-standby` that have a record.
+/// The settings that keep the promises of both.
+fn strictest(one: StandbySpec, other: StandbySpec) -> StandbySpec {
+    StandbySpec {
+        every: one.every.min(other.every),
+        max_pause: one.max_pause.min(other.max_pause),
+        auto_failover: one.auto_failover || other.auto_failover,
+        max_loss: one.max_loss.into_iter().chain(other.max_loss).min(),
+        sync_size: one.sync_size.max(other.sync_size),
+    }
+}
+
+/// The volumes with `x-stack-standby` that have a record. Several stacks may have settings for one.
 fn wanted(state: &State) -> BTreeMap<&str, StandbySpec> {
-    let (mut desired, mut unconverted) = (BTreeMap::new(), BTreeMap::new());
+    let mut desired = BTreeMap::new();
     for (key, service) in state.services.iter().filter(|(_, service)| !service.removing) {
         let Some(stack) = state.stacks.get(&key.stack) else { continue };
         for volume in declared(stack, service).filter(|volume| is_copied(volume.mounted)) {
             let Some(spec) = volume.settings.standby else { continue };
             for (name, _) in inventory::of_volume(&state.volumes, volume.mounted) {
-                desired.insert(name.as_str(), spec);
-                let interim = until_converted(stack, volume, spec).filter(|_| !is_image(state, name));
-                unconverted.extend(interim.map(|spec| (name.as_str(), spec)));
+                let spec = until_converted(stack, volume, spec).filter(|_| !is_image(state, name)).unwrap_or(spec);
+                desired.entry(name.as_str()).and_modify(|known| *known = strictest(*known, spec)).or_insert(spec);
             }
         }
     }
-    desired.append(&mut unconverted);
     desired
 }
 
@@ -127,10 +136,7 @@ pub fn groups(state: &State) -> Vec<Group> {
         let group = groups.entry(name).or_insert(empty);
         group.mirrored.extend(volumes.iter().filter(|name| is_image(state, name)).cloned());
         group.volumes.extend(volumes);
-        group.spec.every = group.spec.every.min(spec.every);
-        group.spec.max_pause = group.spec.max_pause.min(spec.max_pause);
-        group.spec.auto_failover |= spec.auto_failover;
-        group.spec.max_loss = group.spec.max_loss.into_iter().chain(spec.max_loss).min();
+        group.spec = strictest(group.spec, spec);
     }
     groups.into_values().collect()
 }

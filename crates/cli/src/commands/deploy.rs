@@ -367,7 +367,7 @@ pub async fn remove(session: &Session, stack: &str, detach: bool, timeout: Durat
     let copied = volumes.iter().filter(is_of_it).filter(is_only_its).filter(|volume| volume.standby.is_some());
     let copied: Vec<&str> = copied.map(|volume| volume.name.as_str()).collect();
     if !copied.is_empty() {
-        output::progress(&format!("standby copies deleted: {}", copied.join(" ")));
+        output::progress(&format!("no longer copied to a standby host: {}", copied.join(" ")));
     }
     if detach {
         return Ok(ExitCode::Done);

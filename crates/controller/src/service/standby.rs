@@ -37,7 +37,7 @@ impl Standbys {
             problem: match self.problems.get(name) {
                 _ if promoting => home.standby_problem.clone(),
                 Some(problem) => problem.clone(),
-                None => Some("it is no longer kept in sync".to_owned()),
+                None => Some("no stack asks for it any more".to_owned()),
             },
             promoting,
             in_sync: is_image.then(|| newest.is_some_and(|found| found.is_in_sync)),

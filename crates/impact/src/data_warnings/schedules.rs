@@ -73,3 +73,21 @@ pub(super) fn lost_by_other_stacks(
 fn protections(volume: &VolumeSpec) -> impl Iterator<Item = &'static str> + use<> {
     volume.standby.map(|_| "x-stack-standby").into_iter().chain(volume.backup.as_ref().map(|_| "x-stack-backup"))
 }
+
+pub(super) fn competing_standbys(state: &State, spec: &StackSpec, sees: &dyn Fn(&str) -> bool) -> Vec<String> {
+    let warning = |one: &Mounted<'_>| {
+        let own = one.volume.standby.filter(|_| sees(&one.name))?;
+        let differs =
+            |theirs: &Mounted<'_>| theirs.name == one.name && theirs.volume.standby.is_some_and(|theirs| theirs != own);
+        let users = copies::deployed_users(state, &one.name).into_iter();
+        let mut others =
+            users.filter(|(key, ..)| key.stack != spec.name).filter_map(|(key, ..)| state.stacks.get(&key.stack));
+        let other = others.find(|stack| mounted(&stack.spec).iter().any(differs))?;
+        Some(format!(
+            "stack {} has another `x-stack-standby` for volume {}. The stricter value of each setting applies, and `failover: auto` \
+             if either has it",
+            other.spec.name, one.name
+        ))
+    };
+    mounted(spec).iter().filter_map(warning).collect::<BTreeSet<_>>().into_iter().collect()
+}

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use stack_impact::data_warnings;
 use stack_impact::failover::{awaits_successor, disarmed_by, split_by_scaling, status, warnings};
+use stack_impact::standby::groups;
 use stack_leader::failover::{Arbiter, extend};
 use stack_leader::standby::{FullDisks, targets};
 use stack_leader::{Decision, Now};
@@ -489,6 +490,26 @@ fn a_stack_that_ends_the_protection_of_another_is_warned() {
         let deployed = data_warnings::of_stack(&cluster.state, (&without_mount, &Default::default()), None, &sees);
         for found in [data_warnings::of_removal(&cluster.state, &shop, &sees), deployed] {
             assert_eq!(found.join("\n").contains("although tool/db still uses it"), is_warned, "{found:?}");
+        }
+    }
+}
+
+#[test]
+fn a_second_stack_cannot_weaken_the_standby_settings() {
+    for name in ["admin", "tool"] {
+        let Pair { mut cluster, .. } = Pair::new(Some(20));
+        let own = groups(&cluster.state).remove(0).spec;
+        let hour = Milliseconds::from_seconds(3600);
+        let rounds = StandbySpec::rounds(hour, hour);
+        for weaker in [rounds, StandbySpec { auto_failover: true, max_loss: Some(hour), ..rounds }] {
+            let standby = Some(weaker);
+            let external = VolumeSpec { name: Some(VOLUME.to_owned()), external: true, standby, ..Default::default() };
+            let mut other = with_volumes(service("tool"), &["rows"], &external);
+            other.name = stack_name(name);
+            let found = data_warnings::of_stack(&cluster.state, (&other, &Default::default()), None, &|_| true);
+            assert!(found.join("\n").contains("stack shop has another `x-stack-standby`"), "{found:?}");
+            cluster.deploy(other);
+            assert_eq!(groups(&cluster.state).remove(0).spec, own, "{name}");
         }
     }
 }
