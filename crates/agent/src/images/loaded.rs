@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use stack_api::ClientError;
 use stack_api::error::full_text;
 use stack_api::session::{KnownManifest, RegistryAnswer, RegistryQuestion};
+use stack_api::{ClientError, ErrorCode};
 use stack_engine::Engine;
 use stack_images::{Bundle, Image, ImageStore, NewName, Origin};
 use stack_model::{Digest, ManifestSummary, Reference};
@@ -125,6 +125,7 @@ impl Loaded {
             let blobs = content(&digest, &manifest.summary);
             self.images.pin(&pin_name(&digest), blobs).map_err(|error| full_text(&error))?;
             let build = built.filter(|(image, _)| **image == digest).map(|(_, build)| build.clone());
+            let is_built = build.is_some();
             let question =
                 RegistryQuestion::Put { repository, tag: Some(tag), manifest, only_new: !is_fresh, wait: false, build };
             // `run` repeats a failed registration, but knows nothing of a build.
@@ -134,10 +135,15 @@ impl Loaded {
                 session.ask_registry(question).await
             };
             match answer {
-                Ok(RegistryAnswer::Done) => drop(self.told.lock().insert(name, digest)),
+                Ok(RegistryAnswer::Done) => {}
+                // Such as a manifest above the size limit. It must not hold up the other names.
+                Err(ClientError::Refused(body)) if body.code == ErrorCode::Unprocessable && !is_built => {
+                    tracing::warn!(name, reason = body.message, "the cluster has rejected an image");
+                }
                 Ok(other) => return Err(format!("unexpected response from the leader: {other:?}")),
                 Err(error) => return Err(full_text(&error)),
             }
+            self.told.lock().insert(name, digest);
         }
         Ok(())
     }
