@@ -13,6 +13,7 @@ mod ingress;
 mod isolation;
 mod lifecycle;
 mod limits;
+mod links;
 mod mounts;
 mod one_host;
 mod pre_start;
@@ -26,7 +27,7 @@ mod templates;
 use std::collections::BTreeMap;
 
 use ipnet::IpNet;
-use stack_model::spec::{NetworkAttachment, NetworkSpec, PublishMode, ServiceSpec, VolumeSpec};
+use stack_model::spec::{NetworkSpec, PublishMode, ServiceSpec, VolumeSpec};
 use stack_model::validation::{Violation, rules, validate};
 use stack_model::{FileContents, FileKind, ServiceName, StackName, StackSpec};
 
@@ -79,7 +80,8 @@ pub(crate) fn lower(
         }
     }
     lifecycle::settle_completion(&service_fields, &mut services, journal);
-    links(&service_fields, &mut services);
+    links::order(&service_fields, &mut services);
+    links::aliases(&service_fields, &mut services);
     sidecars::join(&service_fields, &mut services, journal);
     let network_fields = top.fields("networks");
     let mut networks = BTreeMap::new();
@@ -126,29 +128,6 @@ fn report(violation: &Violation, top: &Fields<'_>, journal: &mut Journal) {
     let key = violation.key.split('.').next().unwrap_or_default();
     let problem = Problem::new(Code::BadValue, item.key_place(key), &item.path.key(key), violation.to_string());
     journal.push(problem.hint(violation.rule.hint));
-}
-
-/// Turns `links: [db:store]` into aliases on the linked service's networks. The service's own name already resolves on
-/// those networks.
-fn links(services: &Fields<'_>, made: &mut BTreeMap<ServiceName, ServiceSpec>) {
-    let aliases = services.mapping.into_iter().flatten().flat_map(|(_, entry)| {
-        let links = entry.node.get("links").and_then(Node::as_sequence).unwrap_or_default();
-        links.iter().filter_map(Node::as_text).filter_map(|link| link.split_once(':'))
-    });
-    for (name, alias) in aliases {
-        let Ok(name) = name.parse::<ServiceName>() else { continue };
-        let sidecar = made.get(&name).and_then(|linked| linked.container.sidecar.as_ref()).filter(|one| one.network);
-        let name = sidecar.map_or(name, |sidecar| sidecar.partner.clone());
-        let Some(linked) = made.get_mut(&name) else { continue };
-        if linked.networks.is_empty() {
-            linked.networks.insert("default".to_owned(), NetworkAttachment::default());
-        }
-        for attachment in
-            linked.networks.values_mut().filter(|attachment| !attachment.aliases.iter().any(|known| known == alias))
-        {
-            attachment.aliases.push(alias.to_owned());
-        }
-    }
 }
 
 /// Checks that each ingress port belongs to only one service.

@@ -166,7 +166,7 @@ pub(crate) static SERVICE: Object = Object {
             "links",
             TEXTS,
             Applied,
-            "Links to other services (`db:store`); aliases resolve for all services on their networks",
+            "Links to other services (`db:store`), which start first; aliases resolve for all services on their networks",
         ),
         field("logging", Mapping(&LOGGING), Applied, "Log driver and options"),
         field("mac_address", Text, MAC_ADDRESS, "MAC address"),

@@ -354,6 +354,18 @@ fn no_diagnostic_quotes_a_variable_value() {
 }
 
 #[test]
+fn links_order_the_start_unless_they_form_a_cycle() {
+    let spec = project("name: x\nservices: {a: {image: 'a:1', links: ['b:store']}, b: {image: 'b:1'}}").spec();
+    assert!(spec["services"]["a"]["depends_on"]["b"].is_object(), "{spec}");
+    let spec = project(
+        "name: x\nservices: {a: {image: 'a:1', links: [b]}, b: {image: 'b:1'}, \
+         side: {image: 'b:1', network_mode: 'service:b', depends_on: [a]}}",
+    )
+    .spec();
+    assert!(spec["services"]["a"]["depends_on"]["b"].is_null(), "{spec}");
+}
+
+#[test]
 fn a_port_can_be_published_within_a_host_range() {
     let spec = project("services: {a: {image: 'a:1', ports: ['8000-8010:80', '81:81']}}\nname: x\n").spec();
     let port = &spec["services"]["a"]["ports"][0];
