@@ -154,6 +154,33 @@ fn a_deploy_finds_each_name_that_a_docker_client_has_just_given() {
     cluster.down();
 }
 
+/// The steps of docs/start/migration.md.
+#[test]
+fn the_image_of_a_task_can_be_taken_back_to_docker_after_a_rollback() {
+    stack_testenv::require(&["docker"]);
+    let cluster = cluster(1, 1, &[]);
+    let run = |words: &[&str]| {
+        let output = docker(&cluster, "node1", words);
+        assert!(output.status.success(), "{}", text(&output));
+        String::from_utf8(output.stdout).unwrap().trim().to_owned()
+    };
+    let tar = busybox_tar_file(cluster.scratch());
+    let file = "name: shop\nservices: {db: {image: 'shop-db:1', init: true, command: [sleep, '999']}}";
+    for version in ["ENV VERSION=1", "ENV VERSION=2"] {
+        run(&["import", "--change", version, tar.to_str().unwrap(), "shop-db:1"]);
+        cluster.stack_ok(&["deploy", &cluster.file("app.yml", file)]);
+    }
+    cluster.stack_ok(&["rollback", "shop"]);
+    let listed = cluster.stack_ok(&["ps", "shop"]);
+    let task = listed.lines().find(|line| line.contains(" running ")).and_then(|line| line.split(' ').next()).unwrap();
+    let archive = cluster.scratch().join("shop-db.tar").display().to_string();
+    run(&["save", "--output", &archive, &run(&["inspect", "-f", "{{.Image}}", task])]);
+    let loaded = run(&["load", "--input", &archive]);
+    run(&["tag", loaded.rsplit(' ').next().unwrap(), "returned:1"]);
+    assert_eq!(run(&["run", "--rm", "returned:1", "sh", "-c", "echo $VERSION"]), "1");
+    cluster.down();
+}
+
 #[test]
 fn deploy_never_silently_keeps_an_old_image() {
     let mut registry = Registry::start_with_password("ci", "valid").unwrap();
