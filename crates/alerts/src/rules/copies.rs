@@ -226,8 +226,8 @@ fn stranded(state: &State, Stranded { name, nodes, service }: &Stranded<'_>, lef
             }
         });
         let hint = format!(
-            "`stack volume backup {name} FILE --node {first}` saves that data{}; `stack volume rm {name} --node {first}` discards it, \
-             and ends this warning, which a restore does not. Compare the sizes first: `stack volume inspect {name}`",
+            "compare the copies first: `stack volume inspect {name}`. `stack volume rm {name} --node {first}` discards that one, and \
+             ends this warning, which a restore does not; `stack volume backup {name} FILE --node {first}` saves that data{}",
             back.unwrap_or_default()
         );
         (format!("the data of volume {name}{place}"), hint)

@@ -36,7 +36,9 @@ pub(super) fn find(state: &State, now: Timestamp) -> Vec<Finding> {
         if now.since(failover.time) < WINDOW || is_still_down {
             let is_member = state.nodes.values().any(|node| node.name == *from);
             let condition = if is_member { "" } else { "if it joins again, " };
-            let hint = format!("{condition}{from} keeps its data as {name}.superseded-TIME until `stack volume prune`");
+            let hint = format!(
+                "{condition}{from} sets its data aside as {name}.superseded-TIME, which `stack volume prune` removes"
+            );
             // Each failover is an alert of its own.
             let found =
                 finding(&format!("failover:{}", failover.time.0), name, format!("volume {name} {failover}"), hint);
