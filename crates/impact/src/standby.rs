@@ -141,6 +141,16 @@ pub fn groups(state: &State) -> Vec<Group> {
     groups.into_values().collect()
 }
 
+/// The volumes whose pairings name another group than they have now.
+#[must_use]
+pub fn regrouped(state: &State) -> BTreeSet<String> {
+    let of_group = |group: Group| {
+        let differs = |name: &&String| pairing::of(state, name).is_some_and(|one| one.terms.group != group.volumes);
+        group.volumes.iter().filter(differs).cloned().collect::<Vec<_>>()
+    };
+    groups(state).into_iter().flat_map(of_group).collect()
+}
+
 const fn knows_standbys(node: &Node) -> bool {
     node.description.protocol >= PROTOCOL_0_3
 }

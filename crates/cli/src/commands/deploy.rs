@@ -154,6 +154,7 @@ pub async fn deploy(session: &Session, arguments: DeployArguments) -> Result<Exi
             super::status::warn_of_port_conflicts(&client, &name).await;
         }
         if has_mounts {
+            super::protection::wait_until_in_sync(&client, name.as_str(), timeout.left()).await;
             warn_about_data(&client, Some(name.as_str())).await;
         }
         known_volumes.report_changes(&client, name.as_str()).await;

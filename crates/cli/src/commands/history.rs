@@ -150,6 +150,7 @@ pub async fn rollback(
             .warn_after_change(&client, stack, |task| asked.as_ref().is_none_or(|keys| keys.contains(&task.service)))
             .await;
         report.finish_if_routed(&client, stack, timeouts.left()).await?;
+        super::protection::wait_until_in_sync(&client, stack, timeouts.left()).await;
         known_volumes.report_changes(&client, stack).await;
     }
     Ok(ExitCode::Done)

@@ -52,6 +52,7 @@ pub mod pages;
 pub mod plan;
 mod port_forward;
 mod prefetch;
+mod protection;
 mod rebalance;
 pub mod registry;
 pub mod restart;

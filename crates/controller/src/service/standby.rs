@@ -1,6 +1,6 @@
 //! Standby copies of volumes, for operators.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use stack_api::ErrorCode;
 use stack_api::standby::{PromoteRequest, PromotedView, RenewRequest, RenewResponse, StandbyView};
@@ -17,6 +17,8 @@ use super::{Context, Failure};
 pub(super) struct Standbys {
     problems: BTreeMap<String, Option<String>>,
     failovers: BTreeMap<String, Option<String>>,
+    /// The volumes that are about to get a new pairing, because their group has changed.
+    regrouped: BTreeSet<String>,
 }
 
 impl Standbys {
@@ -24,6 +26,7 @@ impl Standbys {
         Self {
             problems: stack_impact::standby::status(state, now),
             failovers: stack_impact::failover::status(state, now),
+            regrouped: stack_impact::standby::regrouped(state),
         }
     }
 
@@ -45,7 +48,8 @@ impl Standbys {
                 && stack_planner::volumes::pairing::of(state, name).is_some_and(|pairing| {
                     let terms = &pairing.terms;
                     terms.mirrored
-                        && pairing.stage == stack_model::failover::PairingStage::Offered
+                        && (pairing.stage == stack_model::failover::PairingStage::Offered
+                            || self.regrouped.contains(name))
                         && state.is_up(terms.holder)
                         && state.is_up(terms.standby)
                 }),

@@ -26,6 +26,22 @@ fn exec(site: &Site, service: &str, script: &str) -> String {
 }
 
 #[test]
+fn a_release_that_changes_the_group_of_a_volume_ends_with_it_in_sync() {
+    let (site, service) = (Site::up(3, &[]), Service::file("orders", SYNC));
+    let with_uploads = |file: &mut Value| {
+        file["volumes"]["uploads"] = file["volumes"]["orders"].clone();
+        file["services"]["orders"]["volumes"].as_array_mut().unwrap().push(json!("uploads:/uploads"));
+    };
+    site.deploy(std::slice::from_ref(&service), with_uploads);
+    let [holder, standby] = site.wait_until_armed(&service);
+    site.deploy(std::slice::from_ref(&service), |_| ());
+    site.cluster.dev(&["kill", &holder]);
+    site.wait_for_commit(&service, |host| host == standby);
+    assert_eq!(site.audit(&service, &[]), Ok(()));
+    site.cluster.down();
+}
+
+#[test]
 fn a_volume_converts_in_both_directions_and_grows() {
     let site = Site::calm(3);
     let deploy = |standby| {
