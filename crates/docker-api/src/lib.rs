@@ -66,6 +66,7 @@ struct Daemon {
     buildkit: Buildkit,
     info: Arc<DaemonInfo>,
     cluster: Arc<dyn Cluster>,
+    recent_starts: Arc<routes::RecentStarts>,
 }
 
 /// The API for an engine. Serve it only on a local socket restricted to administrators, because any client has full
@@ -76,7 +77,14 @@ pub fn router(engine: Engine, builder: Builder, daemon: DaemonInfo, cluster: Arc
     let buildkit = Buildkit::new(builder.clone(), daemon.version.clone());
     let grpc = buildkit.routes().into_axum_router();
     let asked = Arc::clone(&cluster);
-    let routes = routes::routes(Daemon { engine, builder, buildkit, info: Arc::new(daemon), cluster });
+    let routes = routes::routes(Daemon {
+        engine,
+        builder,
+        buildkit,
+        info: Arc::new(daemon),
+        cluster,
+        recent_starts: Arc::default(),
+    });
     Router::new().fallback(move |request: Request| {
         let (routes, server, cluster) = (routes.clone(), server.clone(), Arc::clone(&asked));
         let grpc = is_grpc(&request).then(|| grpc.clone());

@@ -219,6 +219,9 @@ pub async fn start(
     }
     daemon.engine.log_forwarding().check_endpoint(&container.id).await?;
     daemon.engine.start(&container.id).await?;
+    if container.config.auto_remove {
+        daemon.recent_starts.note(container.id);
+    }
     Ok(StatusCode::NO_CONTENT)
 }
 

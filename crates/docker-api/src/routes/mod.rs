@@ -27,6 +27,7 @@ use axum::response::IntoResponse as _;
 use axum::response::Response;
 use stack_routing::{delete, get, head, post, put};
 
+pub use self::wait::RecentStarts;
 use crate::Daemon;
 use crate::decode::{DecodeError, Parameters};
 use crate::error::ApiError;

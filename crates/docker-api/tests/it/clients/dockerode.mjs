@@ -22,6 +22,14 @@ for (const version of ["1", "2"]) {
   assert.deepEqual([result.StatusCode, await text(output)], [3, "built\r\n"]);
 }
 
+// The wait follows the start, and often the removal.
+for (let run = 0; run < 20; run++) {
+  const options = { HostConfig: { AutoRemove: true, NetworkMode: "none" } };
+  const [result, passing] = await docker.run("box:1", ["sh", "-c", "exit 4"], new PassThrough(), options);
+  assert.equal(result.StatusCode, 4);
+  assert.equal((await passing.wait({ condition: "removed" })).StatusCode, 4);
+}
+
 const network = await docker.createNetwork({ Name: "front" });
 const container = await docker.createContainer({ Image: "box:1", Cmd: ["sleep", "600"], Labels: { tier: "web" } });
 await container.start();
