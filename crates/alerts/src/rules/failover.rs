@@ -34,11 +34,7 @@ pub(super) fn find(state: &State, now: Timestamp) -> Vec<Finding> {
         };
         let is_still_down = state.nodes.values().any(is_down);
         if now.since(failover.time) < WINDOW || is_still_down {
-            let is_member = state.nodes.values().any(|node| node.name == *from);
-            let condition = if is_member { "" } else { "if it joins again, " };
-            let hint = format!(
-                "{condition}{from} sets its data aside as {name}.superseded-TIME, which `stack volume prune` removes"
-            );
+            let hint = hint(state, name, from);
             // Each failover is an alert of its own.
             let found =
                 finding(&format!("failover:{}", failover.time.0), name, format!("volume {name} {failover}"), hint);
@@ -62,6 +58,21 @@ pub(super) fn find(state: &State, now: Timestamp) -> Vec<Finding> {
         );
     }
     findings
+}
+
+/// What has become of the data on the former host.
+fn hint(state: &State, name: &str, from: &str) -> String {
+    let aside = format!("{name}.superseded-");
+    let kept = format!("{from} keeps its data as {aside}TIME until `stack volume prune`");
+    let Some(node) = state.nodes.values().find(|node| node.name == from) else {
+        return format!("if it joins again, {kept}");
+    };
+    let mut reported = state.inventories.get(&node.id).into_iter().flat_map(|copies| copies.keys());
+    if reported.any(|own| own == name || own.starts_with(&aside)) {
+        kept
+    } else {
+        format!("`stack volume inspect {name}` shows its copies")
+    }
 }
 
 /// Whether a volume only waits for its first copy, or for the confirmation of an offer. The rule for standby copies covers a late one.

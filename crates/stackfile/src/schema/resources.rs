@@ -259,8 +259,6 @@ static MODEL: Object = Object {
     ],
 };
 
-/// The rejection reason for keys that require two containers to be on the same host.
-pub(crate) const ONE_HOST: &str = "it would need both containers on the same host";
 /// The support status of keys for Windows containers.
 pub(crate) const WINDOWS: Support = Refused("it applies to Windows containers", "remove it");
 

@@ -5,7 +5,7 @@ use super::Shape::{
 };
 use super::Support::{Applied, Noted, Refused};
 use super::deploy::{DEPLOY, DEVICE_REQUEST, FREE};
-use super::resources::{ONE_HOST, WINDOWS};
+use super::resources::WINDOWS;
 use super::route::ROUTE;
 use super::{COMMAND, DRIVER_OPTIONS, LIST_OR_MAPPING, Object, Support, TEXT_OR_LIST, TEXTS, field};
 
@@ -300,8 +300,8 @@ pub(crate) static SERVICE: Object = Object {
             "volumes_from",
             TEXTS,
             Refused(
-                ONE_HOST,
-                "repeat the `volumes:` of that service here; services that share a volume run on one host",
+                "anonymous volumes belong to one service",
+                "repeat the `volumes:` of that service here, and name each one that its image declares",
             ),
             "Services to share volumes with",
         ),
