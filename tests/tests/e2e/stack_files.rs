@@ -210,3 +210,22 @@ fn real_world_stack_files_run_with_their_companion_files() {
     assert!(output.contains("the key of django"), "{output}");
     cluster.down();
 }
+
+#[test]
+fn a_health_check_may_connect_to_the_name_of_its_service() {
+    let cluster = crate::cluster(1, 1, &[]);
+    let server = |name: &str| {
+        let test = format!("wget -qO- http://{name}/hostname");
+        json!({
+            "image": "busybox:test",
+            "init": true,
+            "command": "httpd -f -p 80 -h /etc",
+            "healthcheck": {"test": test, "interval": "200ms", "timeout": "60s", "retries": 500},
+        })
+    };
+    let mut file = json!({"name": "shop", "services": {"web": server("web"), "db": server("store")}});
+    file["services"]["db"]["container_name"] = json!("store");
+    cluster.stack_ok(&["deploy", &cluster.file("shop.yml", &file.to_string())]);
+    assert_eq!(cluster.stack_ok(&["exec", "shop/web", "--", "wget", "-qO-", "http://db/hostname"]).trim(), "store");
+    cluster.down();
+}

@@ -16,6 +16,7 @@ mod limits;
 mod links;
 mod mounts;
 mod one_host;
+mod own_name;
 mod pre_start;
 pub(crate) mod read;
 mod releases;
@@ -74,7 +75,8 @@ pub(crate) fn lower(
             }
         };
         let spec = service::service(entry, path, context, journal);
-        if let (Some(name), Some(spec)) = (service_name, spec) {
+        if let (Some(name), Some(mut spec)) = (service_name, spec) {
+            own_name::resolve_locally(key, &mut spec, &service_fields.fields(key), journal);
             shared_ports(&name, &spec, &mut taken, entry, &path, journal);
             services.insert(name, spec);
         }

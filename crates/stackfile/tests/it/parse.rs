@@ -354,6 +354,18 @@ fn no_diagnostic_quotes_a_variable_value() {
 }
 
 #[test]
+fn a_health_check_reaches_its_own_container_by_the_name_of_the_service() {
+    let spec = project("name: x\nservices: {db: {image: 'a:1', healthcheck: {test: 'pg_isready -h db'}}}").spec();
+    assert_eq!(spec["services"]["db"]["container"]["hostname"], "db");
+    let several = "name: x\nservices: {db: {image: 'a:1', scale: 2, healthcheck: {test: 'pg_isready -h db'}}}";
+    let (spec, warnings) = project(several).parse().unwrap();
+    assert!(
+        spec["services"]["db"]["container"]["hostname"].is_null() && warnings.contains("`127.0.0.1`"),
+        "{warnings}"
+    );
+}
+
+#[test]
 fn links_order_the_start_unless_they_form_a_cycle() {
     let spec = project("name: x\nservices: {a: {image: 'a:1', links: ['b:store']}, b: {image: 'b:1'}}").spec();
     assert!(spec["services"]["a"]["depends_on"]["b"].is_object(), "{spec}");
