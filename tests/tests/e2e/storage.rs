@@ -109,8 +109,21 @@ fn a_first_deploy_names_a_volume_that_was_restored_under_a_wrong_name() {
         "{file}"
     );
     must(&cluster, &["volume", "restore", "shop_row", archive.to_str().unwrap(), "--node", "node2"]);
+    must(&cluster, &["volume", "restore", "shop_.rows", archive.to_str().unwrap(), "--node", "node2"]);
+    let (directory, empty) = (cluster.scratch().join("empty"), cluster.scratch().join("empty.tar"));
+    fs::create_dir(&directory).unwrap();
+    let mut tar = std::process::Command::new("tar");
+    assert!(tar.arg("-cf").arg(&empty).arg("-C").arg(&directory).arg(".").status().unwrap().success());
+    let restored = text(&cluster.stack(&["volume", "restore", "other", empty.to_str().unwrap(), "--node", "node2"]));
+    assert!(restored.contains("DATA WARNING: the archive has no files"), "{restored}");
+
     let output = deploy(&cluster, &[("db", "volumes: ['rows:/data']")]);
-    assert!(output.contains("DATA WARNING: volume shop_row has data and is named after this stack"), "{output}");
+    for name in ["shop_row", "shop_.rows"] {
+        assert!(
+            output.contains(&format!("DATA WARNING: volume {name} has data and is named after this stack")),
+            "{output}"
+        );
+    }
     follow(&cluster, &output, "To carry the data over");
     assert_eq!(shell(&cluster, "shop/db", "cat /data/rows"), "migrated");
     cluster.down();

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use stack_model::{Origin, ServiceKey, ServiceSpec, StackSpec};
-use stack_planner::volumes::copies;
+use stack_planner::volumes::{CopyState, KeptReason, VolumeCopy, copies};
 use stack_planner::{Stack, State};
 
 use super::mounted::{Data, Mounted, carry_over_anonymous, mounted};
@@ -19,12 +19,16 @@ pub(super) fn of_removed_stack(
     let empty: Vec<&Mounted<'_>> =
         after.iter().filter(|new| !new.volume.start_empty && data.of(&new.name).is_none()).collect();
     let Some(first) = empty.first() else { return Vec::new() };
-    let is_mounted =
-        |name: &str| after.iter().any(|new| name == new.name || name.strip_suffix(".1") == Some(&new.name));
-    // As by a restore before the first deploy, which cannot check the name. One with a dot is set aside.
+    let is_mounted = |name: &str| {
+        let of_replica = name.rsplit_once('.').filter(|(_, number)| number.parse::<u32>().is_ok());
+        after.iter().any(|new| name == new.name || of_replica.is_some_and(|(prefix, _)| prefix == new.name))
+    };
+    let is_set_aside = |copy: &VolumeCopy| copy.state == CopyState::Kept(KeptReason::Replaced);
+    // As by a restore before the first deploy, which cannot check the name.
     let prefix = format!("{}_", spec.name);
     let is_prepared = |name: &&str| {
-        name.strip_prefix(&prefix).is_some_and(|key| !key.contains('.'))
+        name.starts_with(&prefix)
+            && !copies::of(data.state, name).iter().all(is_set_aside)
             && data.state.volumes.get(*name).is_none_or(|volume| volume.services().next().is_none())
             && copies::deployed_users(data.state, name).is_empty()
     };
