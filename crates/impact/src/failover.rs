@@ -60,6 +60,9 @@ pub fn successor(state: &State, group: &Group, time: Timestamp) -> Result<NodeId
             true => {
                 "its host has not confirmed the lease yet; if that lasts, restart containers that an earlier release has started"
             }
+            false if group.mirrored.is_empty() && !state.is_up(group.source) => {
+                "it had no standby copy within `max_loss` when its host was lost"
+            }
             false if group.mirrored.is_empty() => "its next standby copy is not complete yet",
             false => "its standby copy is not in sync",
         };

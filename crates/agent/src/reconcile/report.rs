@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use stack_model::inventory::StandbyCopy;
+use stack_model::report::STARTING;
 use stack_model::{Assignment, DesiredState, Health, Phase, Report, TaskId, TaskStatus};
 
 use crate::reconcile::host::{Observed, ObservedState};
@@ -143,6 +144,8 @@ fn status(member: Member<'_>, memory: &TaskMemory) -> TaskStatus {
             } else if memory.restarts_after(policy, *code, *finished) {
                 let pause = memory.restart_pause(policy, *started, *finished);
                 status.message = Some(match pause.0 {
+                    // The step repeats a start that lacks the lease of a volume.
+                    _ if is_busy && memory.activity.as_deref() == Some(STARTING) => STARTING.to_owned(),
                     0 => format!("{how}; starting again at once"),
                     _ => format!("{how}; starting again after {pause}"),
                 });

@@ -293,6 +293,11 @@ pub async fn pause(State(daemon): State<Daemon>, Name(name): Name) -> Result<Sta
 pub async fn unpause(State(daemon): State<Daemon>, Name(name): Name) -> Result<StatusCode, ApiError> {
     let container = daemon.container(&name)?;
     daemon.engine.unpause(&container.id).await?;
+    // A fence keeps it frozen.
+    if daemon.engine.inspect(&container.id).is_some_and(|container| container.paused) {
+        let names = daemon.engine.volume_data().volumes_of(&container.id);
+        names.iter().try_for_each(|name| daemon.engine.volumes().check_usable(name))?;
+    }
     Ok(StatusCode::NO_CONTENT)
 }
 

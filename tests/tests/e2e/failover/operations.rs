@@ -366,6 +366,12 @@ fn use_docker_on_a_former_holder(loss: &str, remedy: &str) {
     let always =
         ["run", "-d", "--name", "always", "--restart", "always", "-v", "shop_orders:/data", &image, "sleep", "999"];
     assert!(on_holder(&always).status.success());
+    assert!(
+        on_holder(&["run", "-d", "--name", "paused", "-v", "shop_orders:/data", &image, "sleep", "999"])
+            .status
+            .success()
+    );
+    assert!(on_holder(&["pause", "paused"]).status.success());
     let global =
         format!("service create -d --no-resolve-image --mode global --mount src=shop_orders,dst=/data {image}");
     let rejected = text(&on_holder(&global.split(' ').collect::<Vec<_>>()));
@@ -375,6 +381,8 @@ fn use_docker_on_a_former_holder(loss: &str, remedy: &str) {
     if loss == "partition" {
         let copied = text(&on_holder(&["cp", &site.cluster.file("late", "late"), "always:/data/late"]));
         assert!(copied.contains("is waiting for a lease"), "{copied}");
+        let resumed = text(&on_holder(&["unpause", "paused"]));
+        assert!(resumed.contains("is waiting for a lease"), "{resumed}");
     }
     site.cluster.dev(&[remedy, &holder]);
     let volumes = || String::from_utf8_lossy(&on_holder(&["volume", "ls", "-q"]).stdout).into_owned();
