@@ -49,6 +49,40 @@ impl Project {
     }
 }
 
+#[test]
+fn the_restore_of_a_foreign_archive_warns_of_shipped_files_and_its_remedy_works() {
+    let project = Project(cluster(1, 1, &[]));
+    project.write("data/job", "pay once", 0o644);
+    project.stack_file("services: {app: {<<: *base, volumes: ['./data:/data']}}");
+    project.run("deploy");
+    fs::remove_dir_all(project.0.scratch().join("data")).unwrap();
+    project.write("later/state", "paid", 0o644);
+    let archive = project.0.scratch().join("later.tar");
+    let mut tar = Command::new("tar");
+    assert!(
+        tar.arg("-cf")
+            .arg(&archive)
+            .arg("-C")
+            .arg(project.0.scratch().join("later"))
+            .arg(".")
+            .status()
+            .unwrap()
+            .success()
+    );
+    let restore =
+        || text(&project.0.stack(&["volume", "restore", "shop_data", archive.to_str().unwrap(), "--node", "node1"]));
+    project.0.stack_ok(&["stop", "shop"]);
+    let restored = restore();
+    assert!(restored.contains("DATA WARNING: files that a deploy has shipped from ./data"), "{restored}");
+
+    project.0.stack_ok(&["rm", "shop"]);
+    let restored = restore();
+    assert!(restored.contains("is restored") && !restored.contains("DATA WARNING"), "{restored}");
+    project.run("deploy");
+    assert_eq!(project.sh("app", "ls /data"), "state");
+    project.0.down();
+}
+
 const SCRIPT: &str = "#!/bin/sh\nprintf ran\n";
 
 #[test]

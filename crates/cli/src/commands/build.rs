@@ -259,8 +259,15 @@ async fn is_available(client: &Client, stack: &StackName, build: &Build) -> Resu
     let spec: StackSpec = serde_json::from_value(json!({"name": name, "services": {"image": service}}))
         .map_err(|error| Failure::new(ExitCode::Failed, format!("cannot look up the image: {error}")))?;
     let request = DeployRequest::new(spec, FileContents::default());
-    let plan: Result<PlanView, ClientError> =
-        client.call(routes::PLAN, &[name], None::<&()>, Some(&request), SLOW).await;
+    let names = [name];
+    let mut asked = std::pin::pin!(client.call(routes::PLAN, &names, None::<&()>, Some(&request), SLOW));
+    let plan: Result<PlanView, ClientError> = match tokio::time::timeout(QUICK, &mut asked).await {
+        Ok(plan) => plan,
+        Err(_) => {
+            output::progress(&format!("waiting for the registry of {}; `--build` skips it", build.image));
+            asked.await
+        }
+    };
     match plan {
         Ok(plan) => Ok(plan.images.iter().all(|image| image.source == ImageSource::Registry)),
         // The image does not exist, the registry is unreachable, or the caller may not use that image.

@@ -56,6 +56,7 @@ mod protection;
 mod rebalance;
 pub mod registry;
 pub mod restart;
+mod restored_archive;
 pub mod rollout;
 mod route_report;
 mod run;

@@ -4,17 +4,16 @@ use std::fs::File;
 use std::io::{self, IsTerminal as _, Write};
 use std::os::fd::AsFd as _;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{StreamExt as _, TryStreamExt as _};
-use parking_lot::Mutex;
 use serde::Serialize;
 use stack_api::views::{VolumeView, Written};
 use stack_api::volumes::{BackupQuery, MoveVolumeRequest, RestoredVolumeView, VolumeNodeQuery};
 use stack_api::{Client, routes};
 use tokio_util::io::ReaderStream;
 
+use crate::commands::restored_archive::ArchiveHead;
 use crate::commands::transfers::Transfers;
 use crate::commands::upload::{Archive, UploadError, upload};
 use crate::commands::volume_jobs::VolumeJobs;
@@ -27,8 +26,6 @@ use crate::temporary::Temporary;
 
 /// Poll interval for the state of a move.
 pub const POLL_INTERVAL: Duration = Duration::from_millis(300);
-/// GNU tar pads an archive to 10 KiB.
-const EMPTY_ARCHIVE_BYTES: usize = 32 * 1024;
 
 /// The destination of a backup. A file is renamed into place once it is complete.
 pub enum Destination {
@@ -135,31 +132,14 @@ pub async fn restore(client: &Client, name: &str, path: &Path, query: &VolumeNod
     let opened = if is_input { input() } else { File::open(path) };
     let file = opened.map_err(|error| failed("read", path, &error))?;
     let bytes = file.metadata().map_or(0, |found| found.len());
-    let head = Arc::new(Mutex::new(Vec::new()));
-    let kept = Arc::clone(&head);
-    let content = ReaderStream::with_capacity(tokio::fs::File::from_std(file), 256 * 1024).inspect_ok(move |piece| {
-        let mut head = kept.lock();
-        let room = EMPTY_ARCHIVE_BYTES.saturating_sub(head.len());
-        head.extend(piece.iter().take(room));
-    });
+    let head = ArchiveHead::default();
+    let kept = head.clone();
+    let content = ReaderStream::with_capacity(tokio::fs::File::from_std(file), 256 * 1024);
+    let content = content.inspect_ok(move |piece| kept.extend(piece)).boxed();
     let shown = if is_input { name.to_owned() } else { path.display().to_string() };
-    restore_archive(client, name, query, Archive { name: shown, content: content.boxed(), bytes }).await?;
-    if has_no_files(&head.lock()) {
-        output::data_warning(&format!(
-            "the archive has no files, so {name} is empty. `docker run -v NAME` creates an empty volume if the name is wrong"
-        ));
-    }
+    restore_archive(client, name, query, Archive { name: shown, content, bytes }).await?;
+    head.warn(client, name).await;
     Ok(ExitCode::Done)
-}
-
-/// Pure. Whether these bytes are a whole tar archive with at most its root directory.
-fn has_no_files(head: &[u8]) -> bool {
-    let is_no_file = |entry: io::Result<tar::Entry<'_, &[u8]>>| {
-        entry.is_ok_and(|entry| {
-            entry.header().entry_type().is_pax_global_extensions() || matches!(&*entry.path_bytes(), b"." | b"./")
-        })
-    };
-    head.len() < EMPTY_ARCHIVE_BYTES && tar::Archive::new(head).entries().is_ok_and(|mut all| all.all(is_no_file))
 }
 
 /// Sends an archive to the volume's host, which swaps the data atomically once it has all of it.

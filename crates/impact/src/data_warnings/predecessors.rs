@@ -1,6 +1,6 @@
 //! Pure. Data that a new stack may be meant to have: its own from before a removal, or that of the project's former name.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use stack_model::{Origin, ServiceKey, ServiceSpec, StackSpec};
 use stack_planner::volumes::{CopyState, KeptReason, VolumeCopy, copies};
@@ -44,7 +44,11 @@ pub(super) fn of_removed_stack(
             (false, false) => reuse,
             (true, _) => format!("{reuse}, and a `subpath` for a relative mount that was within it"),
         };
-        format!("volume {old} {finding}. {remedy}")
+        let names: BTreeSet<&str> = empty.iter().map(|new| new.name.as_str()).collect();
+        format!(
+            "volume {old} {finding}. {remedy}. The stack begins with nothing in: {}",
+            Vec::from_iter(names).join(", ")
+        )
     };
     left.map(warning).collect()
 }

@@ -301,7 +301,7 @@ pub(crate) static SERVICE: Object = Object {
             TEXTS,
             Refused(
                 "anonymous volumes belong to one service",
-                "repeat the `volumes:` of that service here, and name each one that its image declares",
+                "repeat the `volumes:` of that service here; give its anonymous volumes and those of its image a name in both, such as `data:/data`",
             ),
             "Services to share volumes with",
         ),
