@@ -61,7 +61,7 @@ pub fn successor(state: &State, group: &Group, time: Timestamp) -> Result<NodeId
                 "its host has not confirmed the lease yet; if that lasts, restart containers that an earlier release has started"
             }
             false if group.mirrored.is_empty() && !state.is_up(group.source) => {
-                "it had no standby copy within `max_loss` when its host was lost"
+                "its standby copy was missing or too old when its host was lost"
             }
             false if group.mirrored.is_empty() => "its next standby copy is not complete yet",
             false => "its standby copy is not in sync",
@@ -293,6 +293,11 @@ pub fn warnings(state: &State, deployed: Option<&StackSpec>, spec: &StackSpec) -
         };
         if before.is_some_and(|before| size < before) {
             warnings.push(format!("volume `{key}` keeps its larger size, because an image cannot shrink"));
+        }
+        if before.is_some_and(|before| size > before) {
+            warnings.push(format!(
+                "volume `{key}` has no standby copy from its growth until the hosts have compared the image: make a backup first"
+            ));
         }
         for node in state.nodes.values() {
             let (name, description) = (&node.name, &node.description);

@@ -42,6 +42,37 @@ fn a_release_that_changes_the_group_of_a_volume_ends_with_it_in_sync() {
 }
 
 #[test]
+fn a_growth_that_a_standalone_container_blocks_stops_no_task() {
+    stack_testenv::require(&["docker"]);
+    let (site, service) = (Site::calm(3), Service::file("orders", SYNC));
+    site.deploy(std::slice::from_ref(&service), |_| ());
+    let [holder, _] = site.wait_until_armed(&service);
+    let task = site.cluster.tasks("shop/orders").remove(0);
+    let words = [
+        "run",
+        "-d",
+        "--name",
+        "reader",
+        "-v",
+        "shop_orders:/data:ro",
+        task["image"].as_str().unwrap(),
+        "sleep",
+        "999",
+    ];
+    assert!(docker(&site.cluster, &holder, &words).status.success());
+    let larger = [Service::file("orders", r#"{"failover": "auto", "mode": "sync", "size": "384M"}"#)];
+    let failed = site.cluster.stack(&["deploy", "--timeout", "2m", &site.stack_file(&larger, |_| ())]);
+    assert!(!failed.status.success() && text(&failed).contains("container reader uses it"), "{}", text(&failed));
+    assert!(text(&failed).contains("has no standby copy from its growth"), "{}", text(&failed));
+    assert_eq!(site.cluster.wait_ready("shop/orders", 1)[0]["id"], task["id"]);
+
+    assert!(docker(&site.cluster, &holder, &["rm", "-f", "reader"]).status.success());
+    site.deploy(&larger, |_| ());
+    site.wait_until_armed(&service);
+    site.cluster.down();
+}
+
+#[test]
 fn a_volume_converts_in_both_directions_and_grows() {
     let site = Site::calm(3);
     let deploy = |standby| {

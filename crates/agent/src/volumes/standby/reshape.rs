@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use stack_blocksync::{Applier, Index, Sink, Writers};
 use stack_engine::Engine;
+use stack_engine::container::{Container, ContainerState};
 use stack_engine::volume::{ExclusiveClaim, VolumeDataError, VolumeError};
 use stack_images::unpack::is_kept_in_volume;
 use stack_mirror::{Image, PrivateMount};
@@ -18,6 +19,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::staging::Guarded;
 use super::{CopyError, Source, blocking};
+use crate::labels::TASK_LABEL;
 use crate::reconcile::host::StepFailure;
 use crate::reconcile::reshaping::Shape;
 use crate::volumes::failover::Failover;
@@ -111,6 +113,12 @@ impl Reshaper {
         if shape.is_met_by(present) || matches!(self.engine.volumes().inspect(name), Err(VolumeError::Missing { .. })) {
             return Ok(());
         }
+        // The old task would be stopped for a change that cannot follow.
+        if let Some(container) = self.standalone_user(name).filter(|_| !is_final) {
+            let message =
+                format!("cannot {} volume `{name}`: container {container} uses it: stop it first", shape.action());
+            return Err(StepFailure { message, may_heal: false });
+        }
         // Only a file system that was mounted here has an empty journal.
         if present.is_some() {
             self.failover.until_usable(&[name.to_owned()]).await?;
@@ -124,6 +132,16 @@ impl Reshaper {
             }
         };
         blocking(work).await.map_err(|error| failure(name, shape, &error))
+    }
+
+    /// A running container with the volume that no rollout stops.
+    fn standalone_user(&self, name: &str) -> Option<String> {
+        let is_user = |container: &Container| {
+            matches!(container.state, ContainerState::Starting | ContainerState::Running { .. })
+                && !container.labels.contains_key(TASK_LABEL)
+                && self.engine.volume_data().volumes_of(&container.id).iter().any(|own| own == name)
+        };
+        self.engine.list().into_iter().find(is_user).map(|container| container.name)
     }
 
     fn claim(&self, name: &str) -> Result<ExclusiveClaim, VolumeDataError> {
