@@ -146,6 +146,13 @@ fn bind(fields: &Fields<'_>, context: &Context<'_>, journal: &mut Journal) -> Op
         );
         return None;
     }
+    let is_in_project = context.directory.len() > 1 && std::path::Path::new(&source).starts_with(context.directory);
+    if written.interpolated && is_in_project {
+        let message =
+            "a variable such as `PWD` makes this a path of the task's host, so the project's files are not shipped";
+        let hint = "begin the source with `./` instead. If every host has that path, write it without a variable";
+        journal.push(Problem::new(Code::Differs, written.place, &path, message).hint(hint));
+    }
     let options = fields.fields("bind");
     let recursive = options.node("recursive");
     let word = recursive.and_then(Node::as_text);

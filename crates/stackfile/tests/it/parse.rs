@@ -366,6 +366,15 @@ fn a_health_check_reaches_its_own_container_by_the_name_of_the_service() {
 }
 
 #[test]
+fn a_host_path_that_a_variable_puts_into_the_project_is_warned_of() {
+    let file = "name: x\nservices: {a: {image: 'a:1', volumes: ['${PWD}/conf:/conf:ro']}}";
+    for (directory, is_warned) in [("/srv/shop", true), ("/srv/shopping", false)] {
+        let (_, warnings) = project(file).variable("PWD", directory).parse().unwrap();
+        assert_eq!(warnings.contains("begin the source with `./`"), is_warned, "{warnings}");
+    }
+}
+
+#[test]
 fn links_order_the_start_unless_they_form_a_cycle() {
     let spec = project("name: x\nservices: {a: {image: 'a:1', links: ['b:store']}, b: {image: 'b:1'}}").spec();
     assert!(spec["services"]["a"]["depends_on"]["b"].is_object(), "{spec}");
