@@ -67,7 +67,7 @@ fn a_growth_that_a_standalone_container_blocks_stops_no_task() {
     assert_eq!(site.cluster.wait_ready("shop/orders", 1)[0]["id"], task["id"]);
 
     assert!(docker(&site.cluster, &holder, &["rm", "-f", "reader"]).status.success());
-    site.deploy(&larger, |_| ());
+    site.cluster.stack_ok(&["deploy", "--force", "--timeout", "5m", &site.stack_file(&larger, |_| ())]);
     site.wait_until_armed(&service);
     site.cluster.down();
 }
