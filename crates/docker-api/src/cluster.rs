@@ -117,6 +117,9 @@ pub trait Cluster: fmt::Debug + Send + Sync {
     /// Whether a missing network was removed together with its stack. `docker stack rm` does not expect that and still
     /// tries to remove the network. Returns true only once per network.
     fn was_removed_with_stack(&self, network_id: &str) -> bool;
+
+    /// Whether this host is to take over a volume of another host.
+    fn is_standby_of(&self, volume: &str) -> bool;
 }
 
 /// A stub implementation for an engine that never joins a cluster.
@@ -163,6 +166,10 @@ impl Cluster for NoCluster {
     }
 
     fn was_removed_with_stack(&self, _network_id: &str) -> bool {
+        false
+    }
+
+    fn is_standby_of(&self, _volume: &str) -> bool {
         false
     }
 }

@@ -129,6 +129,11 @@ pub enum ApiError {
     },
     #[error("cannot start a paused container, try unpause instead")]
     StartPaused,
+    #[error(
+        "volume `{name}` is on another host, and a new one here would block its failover to this host: use the host that \
+         `stack volume ls` shows, or another name"
+    )]
+    StandbyHost { name: String },
     #[error("{}", search_text(.0))]
     Search(#[source] PullError),
     #[error(transparent)]
@@ -318,7 +323,7 @@ impl ApiError {
                 ClusterError::Unreachable(_) => StatusCode::INTERNAL_SERVER_ERROR,
             },
             Self::Version(_) | Self::Decode(_) | Self::AmbiguousContainer { .. } => StatusCode::BAD_REQUEST,
-            Self::NotRunning { .. } | Self::StartPaused => StatusCode::CONFLICT,
+            Self::NotRunning { .. } | Self::StartPaused | Self::StandbyHost { .. } => StatusCode::CONFLICT,
             Self::PullDenied { .. } | Self::ManifestUnknown { .. } => StatusCode::NOT_FOUND,
             Self::NoSuchPath { .. } => StatusCode::NOT_FOUND,
             Self::Commit(error) => match error {

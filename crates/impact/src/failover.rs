@@ -158,12 +158,13 @@ pub fn due_from(state: &State, node: NodeId, now: Timestamp) -> Option<(String, 
     own.find_map(|group| check(state, &group, now).ok().map(|successor| (group.name, successor)))
 }
 
-/// Whether a promotion has superseded this data, and the tasks of its volume do not get ready. The promoted copy may be damaged.
+/// Whether a promotion has superseded this data, and no task of its volume is ready. The promoted copy may be damaged, or lost.
 #[must_use]
 pub fn awaits_successor(state: &State, name: &str) -> bool {
     name.rsplit_once(".superseded-").is_some_and(|(original, _)| {
-        let readiness = volumes::tasks(state, original).filter(|task| task.is_active()).map(|task| task.status.ready);
-        readiness.max() == Some(false)
+        let mut tasks = volumes::tasks(state, original);
+        !copies::deployed_users(state, original).is_empty()
+            && !tasks.any(|task| task.is_active() && task.status.ready && state.is_up(task.node))
     })
 }
 

@@ -67,6 +67,10 @@ impl Host for SwarmHost {
         .boxed()
     }
 
+    fn is_standby_of(&self, volume: &str) -> bool {
+        self.0.upgrade().is_some_and(|daemon| daemon.failover.is_standby_of(volume))
+    }
+
     fn service(&self) -> BoxFuture<'_, Result<ServiceHandle, Failure>> {
         async {
             let daemon = self.daemon()?;

@@ -45,6 +45,9 @@ pub trait Host: Send + Sync {
     /// Lists the overlay networks. Queries the leader, because workers must list them too.
     fn networks(&self) -> BoxFuture<'_, Result<Vec<NetworkView>, Failure>>;
 
+    /// Whether this host is to take over a volume of another host.
+    fn is_standby_of(&self, volume: &str) -> bool;
+
     fn init(&self, request: InitRequest) -> BoxFuture<'_, Result<MemberView, Failure>>;
 
     fn join(&self, request: JoinClusterRequest) -> BoxFuture<'_, Result<MemberView, Failure>>;

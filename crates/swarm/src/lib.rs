@@ -136,4 +136,8 @@ impl Cluster for Swarm {
     fn was_removed_with_stack(&self, network_id: &str) -> bool {
         self.departed.take(network_id)
     }
+
+    fn is_standby_of(&self, volume: &str) -> bool {
+        self.host.is_standby_of(volume)
+    }
 }

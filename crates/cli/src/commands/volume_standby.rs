@@ -88,13 +88,19 @@ pub async fn promote(client: &Client, name: &str, node: Option<String>) -> Resul
     for volume in &promoted.volumes {
         output::progress(&format!("{volume} is on {}", promoted.node));
     }
-    if let Some(previous) = promoted.former_node {
+    if let Some(previous) = &promoted.former_node {
         let aside: Vec<String> = promoted.volumes.iter().map(|volume| format!("{volume}.superseded-TIME")).collect();
         let keeps = match promoted.down_since {
             Some(_) => format!("if {previous} returns, it keeps its data"),
             None => format!("{previous} keeps the data that it still has"),
         };
         output::progress(&format!("{keeps} as {} until `stack volume prune`", aside.join(" and ")));
+    }
+    // A volume without a good copy has no lease.
+    if let Some(former) = promoted.former_node.as_ref().filter(|_| promoted.down_since.is_some() && !promoted.in_sync) {
+        output::warning(&format!(
+            "if {former} is only cut off, its task may still accept writes, which are lost: power it off"
+        ));
     }
     VolumeJobs::of(client, name).await.warn();
     before.wait_for_tasks(client, &promoted.node, TaskTimeouts::DEFAULT).await?;

@@ -101,7 +101,7 @@ impl Daemon {
         }
         for volume in &creation.volumes {
             let VolumeDescription { labels, options } = &volume.description;
-            self.engine.volumes().check_not_superseded(&volume.name)?;
+            self.check_volume_name(&volume.name)?;
             if options.is_empty() {
                 self.engine.volumes().ensure(&volume.name, labels, None)?;
             } else {

@@ -94,7 +94,7 @@ pub async fn create(
     }
     let options = asked.driver_opts.unwrap_or_default().into_iter().collect();
     blocking(move || {
-        daemon.engine.volumes().check_not_superseded(&name)?;
+        daemon.check_volume_name(&name)?;
         daemon.engine.volumes().create(&name, &labels, &options)?;
         let volume = daemon.engine.volumes().inspect(&name)?;
         Ok((StatusCode::CREATED, Json(document(&daemon, &volume)?)))
@@ -162,4 +162,15 @@ pub async fn prune(
         Ok(Json(VolumePruneResponse { volumes_deleted: Some(removed), space_reclaimed: Some(signed(freed)) }))
     })
     .await
+}
+
+impl Daemon {
+    /// A new, empty volume must not pass for one that fails over. Blocking.
+    pub(super) fn check_volume_name(&self, name: &str) -> Result<(), ApiError> {
+        self.engine.volumes().check_not_superseded(name)?;
+        if self.cluster.is_standby_of(name) && self.engine.volumes().inspect(name).is_err() {
+            return Err(ApiError::StandbyHost { name: name.to_owned() });
+        }
+        Ok(())
+    }
 }

@@ -393,6 +393,11 @@ fn superseded_data_is_no_candidate_for_a_prune_while_no_task_is_ready() {
     cluster.say(task, |status| status.ready = false);
     assert!(awaits_successor(&cluster.state, &superseded));
     assert!(!awaits_successor(&cluster.state, "shop_other.superseded-20270108T120000Z"));
+
+    let Pair { mut cluster, holder, .. } = Pair::new(None);
+    cluster.set_readiness(holder, Readiness::Down);
+    cluster.settle_over_time();
+    assert!(awaits_successor(&cluster.state, &superseded), "the volume's host is lost");
 }
 
 #[test]

@@ -397,6 +397,8 @@ fn use_docker_on_a_former_holder(loss: &str, remedy: &str) {
     let always =
         ["run", "-d", "--name", "always", "--restart", "always", "-v", "shop_orders:/data", &image, "sleep", "999"];
     assert!(on_holder(&always).status.success());
+    let stray = text(&docker(&site.cluster, &standby, &["run", "--rm", "-v", "shop_orders:/data", &image, "true"]));
+    assert!(stray.contains("would block its failover"), "{stray}");
     assert!(
         on_holder(&["run", "-d", "--name", "paused", "-v", "shop_orders:/data", &image, "sleep", "999"])
             .status

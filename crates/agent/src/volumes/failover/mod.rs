@@ -109,6 +109,13 @@ impl Failover {
         self.with_leases(|leases| leases.pairings().get(name).cloned())?
     }
 
+    /// Whether a pairing makes this host the standby host of a volume.
+    #[must_use]
+    pub fn is_standby_of(&self, name: &str) -> bool {
+        self.pairing(name)
+            .is_some_and(|pairing| self.with_leases(|leases| leases.node()) == Some(pairing.terms.standby))
+    }
+
     /// The pairing of a volume that this host must mirror.
     fn mirrored(&self, name: &str) -> Option<Pairing> {
         self.with_leases(|leases| {
