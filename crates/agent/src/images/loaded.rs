@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::OptionFuture;
 use stack_api::error::full_text;
 use stack_api::session::{KnownManifest, RegistryAnswer, RegistryQuestion};
 use stack_api::{ClientError, ErrorCode};
@@ -19,8 +20,8 @@ use crate::session::Session;
 
 /// Maximum manifest size.
 const MANIFEST_LIMIT: u64 = 4 << 20;
-/// Retry delay after a failure. Until then, a deploy finds the earlier image of a name.
-const RETRY: Duration = Duration::from_secs(1);
+/// Retry delay after a failure.
+const RETRY: Duration = Duration::from_secs(5);
 const ELECTION_RETRY: Duration = Duration::from_millis(250);
 
 /// Registers local-only images with the cluster. Cheap to clone.
@@ -227,7 +228,14 @@ impl Loaded {
                     }
                     Err(error) => {
                         tracing::debug!(error, "this host's images are not registered with the cluster yet");
-                        let _ = tokio::time::timeout(RETRY, registrar.added()).await;
+                        // Until the next attempt, a deploy finds the earlier image of a name.
+                        let session = self.sharing.session();
+                        let reconnected = OptionFuture::from(session.as_ref().map(|session| session.reconnected()));
+                        tokio::select! {
+                            () = registrar.added() => {}
+                            Some(()) = reconnected => {}
+                            () = tokio::time::sleep(RETRY) => {}
+                        }
                     }
                 }
             }
