@@ -2,12 +2,11 @@
 //! devices.
 
 pub mod apparmor;
-pub mod capability;
 pub mod cdi;
 pub mod cgroup;
-pub mod seccomp;
 pub mod selinux;
 
+pub use stack_privileges::{capability, seccomp};
 use stack_shim::launch::DeviceNode;
 
 /// A resolved host device.

@@ -5,7 +5,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::confinement::capability::{self, Set};
+use crate::capability::{self, Set};
 
 /// An uncompiled filter.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

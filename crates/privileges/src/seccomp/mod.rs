@@ -79,7 +79,7 @@ pub fn cached(directory: &Path, filter: &Filter) -> Result<PathBuf, FilterError>
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::confinement::capability;
+    use crate::capability;
 
     #[test]
     fn the_default_compiles_once() {

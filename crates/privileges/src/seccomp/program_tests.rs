@@ -4,7 +4,7 @@ use proptest::prelude::*;
 
 use super::profile::{Action, Comparison, Condition, Filter, Rule, default_profile};
 use super::program::{Instruction, bytes, compile};
-use crate::confinement::capability;
+use crate::capability;
 
 const X86_64: u32 = 0xc000_003e;
 const X86: u32 = 0x4000_0003;
