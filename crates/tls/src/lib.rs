@@ -2,6 +2,8 @@
 //! accepts two things that private servers use and Docker allows: a trusted self-signed CA certificate as the server certificate, and
 //! P-521 keys.
 
+mod hybrid;
+
 use std::sync::{Arc, LazyLock, OnceLock};
 
 use p521::ecdsa::signature::hazmat::PrehashVerifier as _;
@@ -18,9 +20,14 @@ use rustls::{
 
 /// The cryptography of all TLS connections.
 #[must_use]
-#[expect(deprecated, reason = "ring has no post-quantum key exchange, but AWS-LC would be a second library in C")]
+#[expect(
+    deprecated,
+    reason = "it lacks the post-quantum key exchange that is added here; AWS-LC would be a second library in C"
+)]
 pub fn provider() -> Arc<CryptoProvider> {
-    Arc::new(rustls::crypto::ring::default_provider())
+    let mut provider = rustls::crypto::ring::default_provider();
+    provider.kx_groups.insert(0, &hybrid::X25519MlKem768);
+    Arc::new(provider)
 }
 
 /// Makes [`provider`] the default of the process, which reqwest needs for a client without a TLS configuration.
