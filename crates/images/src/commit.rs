@@ -1,19 +1,21 @@
 //! Creates an image from another one with an additional layer and a new configuration.
 
-use std::io::{self, Write};
-use std::sync::mpsc::{self, Receiver, SyncSender};
+use std::io::{self, BufWriter, Write};
+use std::path::Path;
 
-use flate2::Compression;
-use flate2::write::GzEncoder;
+use bytes::Bytes;
 use serde_json::{Map, Value, json};
 
 use super::events::ImageEvent;
 use super::events::familiar;
 use super::layer::LayerError;
 use super::pack::{PackError, Packer};
+use super::parallel_gzip::ParallelGzip;
 use super::records::{Origin, Record, RecordError};
 use super::selection::{SelectError, select};
 use super::store::{GetError, Image, ImageStore, Inner};
+use super::stream::{ChannelWriter, channel};
+use super::tar_reader::TarReader;
 use crate::content::store::ContentError;
 use crate::content::{BlobWriter, Lease};
 use stack_faults::crash_point;
@@ -64,56 +66,43 @@ pub enum CommitError {
     Records(#[from] RecordError),
 }
 
-/// A writer that counts and hashes the data passing through it.
-struct HashingWriter<W> {
-    writer: W,
+/// The size of the chunks for the thread that unpacks.
+const CHUNK_SIZE: usize = 128 << 10;
+
+/// Takes the archive of a new layer: hashes it, compresses it and has it unpacked, all at the same time.
+struct LayerWriter<'a> {
     hasher: Hasher,
+    gzip: ParallelGzip<&'a mut BlobWriter>,
+    unpacker: ChannelWriter,
 }
 
-impl<W: Write> Write for HashingWriter<W> {
+impl Write for LayerWriter<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let count = self.writer.write(bytes)?;
-        self.hasher.update(bytes.get(..count).unwrap_or_default());
-        Ok(count)
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        self.writer.flush()
-    }
-}
-
-/// Size of the chunks sent to the compression thread.
-const CHUNK_SIZE: usize = 256 << 10;
-/// Maximum number of queued chunks.
-const MAX_QUEUED_CHUNKS: usize = 8;
-
-/// A writer that sends its data to another thread in chunks.
-struct ChunkSender {
-    piece: Vec<u8>,
-    pieces: SyncSender<Vec<u8>>,
-}
-
-impl Write for ChunkSender {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.piece.extend_from_slice(bytes);
-        if self.piece.len() >= CHUNK_SIZE {
-            self.flush()?;
+        for chunk in bytes.chunks(CHUNK_SIZE) {
+            self.hasher.update(chunk);
+            self.gzip.write_all(chunk)?;
+            // It stops at the end-of-archive marker, or with an error of its own.
+            self.unpacker.blocking_send(Bytes::copy_from_slice(chunk));
         }
         Ok(bytes.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        let piece = std::mem::replace(&mut self.piece, Vec::with_capacity(CHUNK_SIZE));
-        self.pieces.send(piece).map_err(|_| io::ErrorKind::BrokenPipe.into())
+        Ok(())
     }
 }
 
-fn compress(to: &mut BlobWriter, pieces: Receiver<Vec<u8>>) -> io::Result<()> {
-    let mut encoder = GzEncoder::new(to, Compression::fast());
-    for piece in pieces {
-        encoder.write_all(&piece)?;
-    }
-    encoder.finish().map(drop)
+/// Returns the diff id.
+fn write_layer(write: Layer<'_>, blob: &mut BlobWriter, unpacker: ChannelWriter) -> Result<Digest, CommitError> {
+    let gzip = ParallelGzip::new(blob).map_err(PackError::from)?;
+    let mut buffered = BufWriter::with_capacity(CHUNK_SIZE, LayerWriter { hasher: Hasher::new(), gzip, unpacker });
+    let mut packer = Packer::of_layer(&mut buffered as &mut dyn Write);
+    write(&mut packer)?;
+    packer.finish()?;
+    let LayerWriter { hasher, gzip, .. } =
+        buffered.into_inner().map_err(|error| PackError::from(error.into_error()))?;
+    gzip.finish().and_then(|blob| blob.flush()).map_err(PackError::from)?;
+    Ok(hasher.finish())
 }
 
 /// Writes the entries of a layer.
@@ -159,7 +148,7 @@ impl Inner {
         let base = records.images.get(&selected.manifest).ok_or_else(missing)?;
         lease.add_record(base);
 
-        let (diff_id, blob, size) = self.pack_layer(&mut lease, write)?;
+        let (diff_id, blob, size) = self.pack_layer(&mut lease, write, None)?;
         let before = self.blobs.read(&base.config, CONFIGURATION_LIMIT)?;
         let config_text = configuration(&base.config, &before, &diff_id, changes)?;
         let config = Digest::of(&config_text);
@@ -186,32 +175,21 @@ impl Inner {
     }
 
     /// Stores a layer both compressed and unpacked. Returns the diff id, and the digest and size of the compressed
-    /// blob.
-    pub(super) fn pack_layer(&self, lease: &mut Lease, write: Layer<'_>) -> Result<(Digest, Digest, u64), CommitError> {
-        let mut writer = self.blobs.writer()?;
-        let (pieces, packed) = mpsc::sync_channel(MAX_QUEUED_CHUNKS);
-        // Compress on another thread, so that packing and compression overlap.
-        let (diff_id, compressed) = std::thread::scope(|scope| {
-            let compressing = scope.spawn(|| compress(&mut writer, packed));
-            let pack = || {
-                let mut hashing =
-                    HashingWriter { writer: ChunkSender { piece: Vec::new(), pieces }, hasher: Hasher::new() };
-                let mut packer = Packer::of_layer(&mut hashing as &mut dyn Write);
-                write(&mut packer)?;
-                packer.finish()?;
-                hashing.flush().map_err(PackError::from)?;
-                Ok::<_, CommitError>(hashing.hasher.finish())
-            };
-            let diff_id = pack();
-            (
-                diff_id,
-                compressing.join().unwrap_or_else(|_| Err(io::Error::other("the compression thread exited early"))),
-            )
+    /// blob. `originals` is the directory that `write` packs, if the layer may take its files.
+    pub(super) fn pack_layer(
+        &self,
+        lease: &mut Lease,
+        write: Layer<'_>,
+        originals: Option<&Path>,
+    ) -> Result<(Digest, Digest, u64), CommitError> {
+        let (mut writer, (unpacker, archive)) = (self.blobs.writer()?, channel());
+        let (diff_id, staged) = std::thread::scope(|scope| {
+            let staging = scope.spawn(|| self.layers.stage(&mut TarReader::new(archive), rand::random(), originals));
+            let diff_id = write_layer(write, &mut writer, unpacker);
+            (diff_id, staging.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
         });
-        // A compression failure also aborts packing, so report it first.
-        compressed.map_err(PackError::from)?;
         let diff_id = diff_id?;
-        writer.flush().map_err(PackError::from)?;
+        let layer = staged?.named(&diff_id)?;
         crash_point!("commit.packed");
         let (blob, size) = (writer.digest(), writer.bytes());
         lease.add(&blob);
@@ -220,7 +198,7 @@ impl Inner {
         let lock = self.locks.of(&diff_id);
         let held = lock.blocking_lock();
         if !self.layers.contains(&diff_id) {
-            self.layers.publish_later(self.layers.unpack(&mut writer.reopen()?, &diff_id)?, &writing)?;
+            self.layers.publish_later(layer, &writing)?;
         }
         drop(held);
         self.blobs.commit_later(writer, &blob, &writing)?;

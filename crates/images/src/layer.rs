@@ -18,8 +18,9 @@ use tempfile::TempDir;
 use super::compression::decoder;
 use super::erofs;
 use super::layer_mounts::{LayerForm, Mounts};
+use super::originals::Originals;
 use super::tar_reader::TarReader;
-use super::unpack::{UnpackError, UnpackLimits, Unpacked, unpack};
+use super::unpack::{UnpackError, UnpackLimits, Unpacked, unpack_beside};
 use crate::content::Writing;
 use crate::content::store::{ContentError, is_disk_full, list_digests, sync_directory};
 use crate::snapshot::removal::remove_tree;
@@ -109,6 +110,24 @@ struct LayerMetadata {
 pub struct UnpackedLayer {
     directory: TempDir,
     diff_id: Digest,
+}
+
+/// The outcome of [`LayerStore::stage`].
+pub(crate) struct StagedLayer {
+    directory: TempDir,
+    unpacked: Result<LayerMetadata, UnpackError>,
+}
+
+impl StagedLayer {
+    pub(crate) fn named(self, diff_id: &Digest) -> Result<UnpackedLayer, LayerError> {
+        let note = self.unpacked.map_err(|source| LayerError::Unpack { diff_id: diff_id.clone(), source })?;
+        let path = self.directory.path().join(METADATA_FILES[usize::from(note.image.is_none())]);
+        serde_json::to_vec(&note)
+            .map_err(io::Error::from)
+            .and_then(|text| fs::write(&path, text))
+            .map_err(LayerError::io("write", &path))?;
+        Ok(UnpackedLayer { directory: self.directory, diff_id: diff_id.clone() })
+    }
 }
 
 impl LayerStore {
@@ -228,25 +247,9 @@ impl LayerStore {
     /// behind.
     pub fn unpack(&self, compressed: &mut dyn Read, diff_id: &Digest) -> Result<UnpackedLayer, LayerError> {
         let decompress = |source| LayerError::Decompress { diff_id: diff_id.clone(), source };
-        let directory = TempDir::with_prefix_in("layer-", &self.unpacking)
-            .map_err(LayerError::io("create a temporary directory in", &self.unpacking))?;
-        let root = directory.path().join("root");
-        fs::create_dir(&root).map_err(LayerError::io("create the directory", &root))?;
-        fs::set_permissions(&root, fs::Permissions::from_mode(0o755))
-            .map_err(LayerError::io("set the mode of", &root))?;
-
-        let decoded = decoder(compressed).map_err(decompress)?;
-        let hashing = HashingReader { reader: decoded, hasher: Hasher::new() };
+        let hashing = HashingReader { reader: decoder(compressed).map_err(decompress)?, hasher: Hasher::new() };
         let mut archive = TarReader::new(BufReader::with_capacity(128 << 10, hashing));
-        let unpacked = if self.mounts.makes_images(&self.unpacking) {
-            let path = directory.path().join(IMAGE);
-            let file = fs::File::create_new(&path).map_err(LayerError::io("create the file", &path))?;
-            erofs::unpack(&mut archive, file, uuid(diff_id), now(), self.limits)
-                .map(|(unpacked, image)| LayerMetadata { unpacked, image: Some(image) })
-        } else {
-            unpack(&mut archive, &root, self.limits).map(|unpacked| LayerMetadata { unpacked, image: None })
-        };
-        let note = unpacked.map_err(|source| LayerError::Unpack { diff_id: diff_id.clone(), source })?;
+        let layer = self.stage(&mut archive, uuid(diff_id), None)?.named(diff_id)?;
         // The digest also covers any data after the end-of-archive marker.
         let mut rest = archive.into_inner();
         io::copy(&mut rest, &mut io::sink()).map_err(decompress)?;
@@ -256,12 +259,32 @@ impl LayerStore {
         if actual != *diff_id {
             return Err(LayerError::WrongDiffId { expected: diff_id.clone(), actual });
         }
-        let path = directory.path().join(METADATA_FILES[usize::from(note.image.is_none())]);
-        serde_json::to_vec(&note)
-            .map_err(io::Error::from)
-            .and_then(|text| fs::write(&path, text))
-            .map_err(LayerError::io("write", &path))?;
-        Ok(UnpackedLayer { directory, diff_id: diff_id.clone() })
+        Ok(layer)
+    }
+
+    /// Unpacks an archive whose digest need not be known yet. `uuid` is for an EROFS image.
+    pub(crate) fn stage<R: Read>(
+        &self,
+        archive: &mut TarReader<R>,
+        uuid: [u8; 16],
+        originals: Option<&Path>,
+    ) -> Result<StagedLayer, LayerError> {
+        let directory = TempDir::with_prefix_in("layer-", &self.unpacking)
+            .map_err(LayerError::io("create a temporary directory in", &self.unpacking))?;
+        let root = directory.path().join("root");
+        fs::create_dir(&root).map_err(LayerError::io("create the directory", &root))?;
+        fs::set_permissions(&root, fs::Permissions::from_mode(0o755))
+            .map_err(LayerError::io("set the mode of", &root))?;
+        let unpacked = if self.mounts.makes_images(&self.unpacking) {
+            let path = directory.path().join(IMAGE);
+            let file = fs::File::create_new(&path).map_err(LayerError::io("create the file", &path))?;
+            erofs::unpack(archive, file, uuid, now(), self.limits)
+                .map(|(unpacked, image)| LayerMetadata { unpacked, image: Some(image) })
+        } else {
+            unpack_beside(archive, &root, self.limits, originals.and_then(Originals::open))
+                .map(|unpacked| LayerMetadata { unpacked, image: None })
+        };
+        Ok(StagedLayer { directory, unpacked })
     }
 
     /// Syncs an unpacked layer and renames it into place. If the layer already exists, the existing one is kept.

@@ -1,6 +1,6 @@
 //! Images of build steps. Each image is retained by a pin, and a build tags the image of its last step.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use stack_oci::document::{
@@ -45,7 +45,13 @@ impl ImageStore {
     /// # Errors
     /// Fails if a part is missing or the image cannot be stored.
     pub fn make_step(&self, new: &NewStep<'_>, layer: Option<Layer<'_>>) -> Result<Digest, CommitError> {
-        self.inner.make_step(new, layer)
+        self.inner.make_step(new, layer, None)
+    }
+
+    /// [`Self::make_step`] for a layer that packs files of `directory` under their own paths. The layer takes hard links to them, so
+    /// nothing may write to them any more.
+    pub fn make_step_of(&self, new: &NewStep<'_>, layer: Layer<'_>, directory: &Path) -> Result<Digest, CommitError> {
+        self.inner.make_step(new, Some(layer), Some(directory))
     }
 
     /// Leases an image or step, and returns its overlayfs lower directories. Unlike [`ImageStore::get`] it reads no file,
@@ -124,7 +130,12 @@ impl ImageStore {
 }
 
 impl Inner {
-    fn make_step(&self, new: &NewStep<'_>, layer: Option<Layer<'_>>) -> Result<Digest, CommitError> {
+    fn make_step(
+        &self,
+        new: &NewStep<'_>,
+        layer: Option<Layer<'_>>,
+        originals: Option<&Path>,
+    ) -> Result<Digest, CommitError> {
         let mut lease = self.leases.lease();
         let records = self.records.all()?;
         let mut descriptors = Vec::new();
@@ -144,10 +155,11 @@ impl Inner {
         let mut bytes = 0;
         if let Some(layer) = layer {
             // Keep nanoseconds, because several steps can run within a second and `make` compares mtimes.
-            let (diff_id, blob, size) = self.pack_layer(&mut lease, &mut |packer| {
+            let write: Layer<'_> = &mut |packer| {
                 packer.keep_nanoseconds();
                 layer(packer)
-            })?;
+            };
+            let (diff_id, blob, size) = self.pack_layer(&mut lease, write, originals)?;
             bytes = size + self.layers.note(&diff_id)?.bytes;
             descriptors.push((OCI_LAYER_GZIP, blob, size));
             diff_ids.push(diff_id);

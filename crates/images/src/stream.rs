@@ -36,6 +36,11 @@ impl ChannelWriter {
         piece.is_empty() || self.sender.send(Some(piece)).await.is_ok()
     }
 
+    /// [`Self::send`] for a blocking thread.
+    pub(crate) fn blocking_send(&self, piece: Bytes) -> bool {
+        self.sender.blocking_send(Some(piece)).is_ok()
+    }
+
     /// Signals the end of the stream.
     pub async fn finish(self) {
         // Ignore the error if the reader was dropped.

@@ -21,6 +21,7 @@ use nix::sys::stat::{
 use nix::sys::time::TimeSpec;
 use nix::unistd::{Gid, Uid, UnlinkatFlags, fchown, fchownat, linkat, symlinkat, unlinkat};
 
+use super::originals::Originals;
 use super::owners::Owners;
 use super::tar_reader::{Entry, Kind, TarError, TarReader};
 use super::user_namespace::{in_user_namespace, opaque_xattr};
@@ -125,7 +126,17 @@ impl UnpackError {
 /// # Errors
 /// Fails if the archive is corrupt or malicious, or on an I/O error. Entries already unpacked remain in `root`.
 pub fn unpack<R: Read>(archive: &mut TarReader<R>, root: &Path, limits: UnpackLimits) -> Result<Unpacked, UnpackError> {
-    let mut unpacker = Unpacker::new(root, limits)?;
+    unpack_beside(archive, root, limits, None)
+}
+
+/// [`unpack`] with hard links to the files that the archive was packed from.
+pub(crate) fn unpack_beside<R: Read>(
+    archive: &mut TarReader<R>,
+    root: &Path,
+    limits: UnpackLimits,
+    originals: Option<Originals>,
+) -> Result<Unpacked, UnpackError> {
+    let mut unpacker = Unpacker { originals, ..Unpacker::new(root, limits)? };
     while let Some(entry) = archive.next_entry()? {
         unpacker.entry(&entry, archive)?;
     }
@@ -176,6 +187,7 @@ pub fn extract<R: Read>(
 struct Unpacker {
     /// Set when extracting into an existing file system instead of a new layer.
     into: Option<Extraction>,
+    originals: Option<Originals>,
     root: OwnedFd,
     root_path: PathBuf,
     /// Cached parent directory of the previous entry, since archives list a directory's entries consecutively.
@@ -211,6 +223,7 @@ impl Unpacker {
         let root_path = real_path(&root)?;
         Ok(Self {
             into: None,
+            originals: None,
             root,
             root_path,
             parent: None,
@@ -377,18 +390,27 @@ impl Unpacker {
     }
 
     fn file(&mut self, entry: &Entry, parent: &OwnedFd, name: &[u8], data: &mut impl Read) -> Result<(), UnpackError> {
-        let flags = OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_EXCL | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
-        let open = || openat(parent, OsStr::from_bytes(name), flags, Mode::from_bits_truncate(0o600));
-        let mut file = File::from(self.replacing(entry, parent, name, "create the file", open)?);
         if entry.size > self.limits.length {
             return Err(UnpackError::TooLarge { what: "bytes in one file", limit: self.limits.length });
         }
         let whole = [super::tar_reader::Segment { offset: 0, length: entry.size }];
-        for segment in entry.segments.as_deref().unwrap_or(&whole) {
-            self.unpacked.bytes = self.unpacked.bytes.saturating_add(segment.length);
-            if self.unpacked.bytes > self.limits.bytes {
-                return Err(UnpackError::TooLarge { what: "bytes", limit: self.limits.bytes });
-            }
+        let segments = entry.segments.as_deref().unwrap_or(&whole);
+        self.unpacked.bytes = segments.iter().map(|one| one.length).fold(self.unpacked.bytes, u64::saturating_add);
+        if self.unpacked.bytes > self.limits.bytes {
+            return Err(UnpackError::TooLarge { what: "bytes", limit: self.limits.bytes });
+        }
+        if self
+            .originals
+            .as_ref()
+            .and_then(|originals| originals.link(entry, parent, OsStr::from_bytes(name)))
+            .is_some()
+        {
+            return Ok(());
+        }
+        let flags = OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_EXCL | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
+        let open = || openat(parent, OsStr::from_bytes(name), flags, Mode::from_bits_truncate(0o600));
+        let mut file = File::from(self.replacing(entry, parent, name, "create the file", open)?);
+        for segment in segments {
             if entry.segments.is_some() {
                 file.seek(SeekFrom::Start(segment.offset))
                     .map_err(|source| io_failure("write", &entry.path, source))?;

@@ -14,7 +14,8 @@ use stack_images::steps::{NewStep, bare_configuration};
 use stack_images::{self as image, ImageStore};
 
 impl Engine {
-    /// Creates and pins the image of a build step from a stopped container. `mount_points` are canonical paths without
+    /// Creates and pins the image of a build step from a stopped container, which must not start again: the layer
+    /// shares its files. `mount_points` are canonical paths without
     /// a leading slash. Mountpoints and their parents are omitted from the layer if they are empty and were created by
     /// the container start.
     ///
@@ -65,6 +66,7 @@ impl Changes<'_> {
     ) -> Result<Digest, image::CommitError> {
         let mut layer = |packer: &mut Packer<&mut dyn Write>| pack(packer, self.overlay, self.ignored);
         let parts = std::slice::from_ref(self.image);
-        images.make_step(&NewStep { pin, description, parts, configuration: &bare_configuration }, Some(&mut layer))
+        let new = NewStep { pin, description, parts, configuration: &bare_configuration };
+        images.make_step_of(&new, &mut layer, &self.overlay.upper)
     }
 }

@@ -1,7 +1,10 @@
 //! Images of build steps.
 #![allow(clippy::unwrap_used, reason = "what fails here fails the test")]
 
+use std::fs::{self, File};
 use std::io::Write;
+use std::os::fd::{AsFd as _, AsRawFd as _};
+use std::os::unix::fs::MetadataExt as _;
 
 use stack_images::pack::{PackError, Packer};
 use stack_images::steps::{NewStep, bare_configuration};
@@ -42,4 +45,29 @@ fn leased_directories_are_those_of_the_image_and_outlast_its_pin() {
     drop(lease);
     runtime.block_on(store.collect()).unwrap();
     assert_eq!(files(), 0);
+}
+
+#[test]
+fn a_layer_links_the_files_that_it_was_packed_from_unless_unpacking_would_change_them() {
+    let root = tempfile::tempdir().unwrap();
+    let (upper, names) = (root.path().join("upper"), ["plain", "copied_up"]);
+    fs::create_dir(&upper).unwrap();
+    names.iter().for_each(|name| fs::write(upper.join(name), name).unwrap());
+    let copied_up = File::open(upper.join("copied_up")).unwrap();
+    // SAFETY: the name is NUL-terminated, and the length is that of the value.
+    let set =
+        unsafe { libc::fsetxattr(copied_up.as_raw_fd(), c"user.overlay.origin".as_ptr(), c"x".as_ptr().cast(), 1, 0) };
+    assert_eq!(set, 0);
+    let store = ImageStore::open(&root.path().join("store"), RegistryConfig::default()).unwrap();
+    let mut layer =
+        |packer: &mut Packer<&mut dyn Write>| Ok(packer.contents(File::open(&upper).unwrap().as_fd(), b"")?);
+    let new = NewStep { pin: "1", description: "", parts: &[], configuration: &bare_configuration };
+    let (_lease, layers) = store.lease_directories(&store.make_step_of(&new, &mut layer, &upper).unwrap()).unwrap();
+    let links = || names.map(|name| fs::metadata(layers[0].join(name)).unwrap().nlink());
+    assert_eq!(links(), [2, 1]);
+    fs::remove_dir_all(&upper).unwrap();
+    assert_eq!(
+        (links(), names.map(|name| fs::read_to_string(layers[0].join(name)).unwrap())),
+        ([1, 1], names.map(String::from))
+    );
 }
