@@ -313,6 +313,14 @@ impl CreateRequest {
         self.body.host_config.as_ref().and_then(|host| host.volumes_from.as_deref()).unwrap_or_default()
     }
 
+    /// Whether it names a network other than the predefined ones.
+    pub fn names_a_network(&self) -> bool {
+        let mode = self.body.host_config.iter().flat_map(|host| &host.network_mode);
+        let endpoints = self.body.networking_config.iter().flat_map(|config| config.endpoints_config.iter().flatten());
+        let is_predefined = |name: &String| ["", "default", "bridge", "host", "none"].contains(&name.as_str());
+        !mode.chain(endpoints.map(|(name, _)| name)).all(is_predefined)
+    }
+
     /// The names of the containers that the request refers to.
     pub fn containers(&self) -> Vec<&str> {
         let host = self.body.host_config.as_ref();

@@ -39,7 +39,8 @@ pub async fn create(
     };
     let asked = CreateRequest::read(&bytes(&mut request).await?)?;
     let platform = parameters.text("platform").map(str::to_owned);
-    let overlay = daemon.overlay_networks().await;
+    // The list comes from the leader.
+    let overlay = if asked.names_a_network() { daemon.overlay_networks().await } else { Vec::new() };
     daemon.fill_data_containers(&asked).await;
     let creation = {
         let daemon = daemon.clone();

@@ -290,11 +290,7 @@ impl Launcher {
         let mut failures = Vec::new();
         let groups = cgroups.clone();
         // Kill the processes first: an empty network namespace is destroyed along with its links.
-        let removal = stack_spawn::spawn_blocking(move || {
-            cgroup::kill_all(&groups);
-            cgroup::remove(&groups)
-        });
-        match removal.await {
+        match stack_spawn::spawn_blocking(move || cgroup::remove(&groups)).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => failures.push(full_text(&error)),
             Err(error) => failures.push(error.to_string()),

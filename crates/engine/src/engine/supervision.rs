@@ -101,10 +101,14 @@ impl Supervisor<'_> {
         // Do this before the exit is visible, so that a polling client does not mistake it for the final exit.
         self.engine.restart_by_policy(slot, &status);
         // Publish the exit before the slower cleanup. A new start waits for the lock.
-        self.record_end(slot, status).await;
+        let save = self.record_end(slot, status);
         self.engine.emitter().network_changes(&record, false);
-        crash_point!("end.recorded");
-        let failures = self.engine.inner.launcher.clear(&record.id, &record.cgroups).await;
+        let save = async {
+            save.await;
+            crash_point!("end.recorded");
+        };
+        // The next engine completes either of them without the other.
+        let ((), failures) = tokio::join!(save, self.engine.inner.launcher.clear(&record.id, &record.cgroups));
         report(&record.id, &failures);
         crash_point!("end.cleared");
         self.remove_if_asked(slot);
@@ -131,7 +135,8 @@ impl Supervisor<'_> {
         });
     }
 
-    pub(super) async fn record_end(self, slot: &Slot, status: ExitStatus) {
+    /// Publishes the exit at once. The future saves it.
+    pub(super) fn record_end(self, slot: &Slot, status: ExitStatus) -> impl Future<Output = ()> {
         let record = Record { state: RecordedState::Exited(status.clone()), ..(*slot.record()).clone() };
         let id = record.id.clone();
         slot.data.lock().record = Arc::new(record.clone());
@@ -145,9 +150,11 @@ impl Supervisor<'_> {
         slot.set_and_emit(ContainerState::Exited(status.clone()), || {
             self.engine.emitter().emit_for(&id, EventKind::Exited(status), subject);
         });
-        if !is_passing && let Err(error) = self.engine.save(&record).await {
-            // Not fatal: the next engine reads the shim's exit record instead.
-            tracing::warn!(container = %id, error = stack_faults::full_text(&error), "could not record the exit");
+        async move {
+            if !is_passing && let Err(error) = self.engine.save(&record).await {
+                // Not fatal: the next engine reads the shim's exit record instead.
+                tracing::warn!(container = %id, error = stack_faults::full_text(&error), "could not record the exit");
+            }
         }
     }
 }

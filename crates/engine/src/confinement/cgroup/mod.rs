@@ -272,6 +272,13 @@ fn children(directory: &Path) -> Vec<PathBuf> {
 /// # Errors
 /// Tries all of them and returns the last error.
 pub fn remove(cgroups: &Cgroups) -> Result<(), CgroupError> {
+    // They are usually empty, and a search for their processes costs more than their removal.
+    let is_gone =
+        |directory| fs::remove_dir(directory).err().is_none_or(|error| error.kind() == io::ErrorKind::NotFound);
+    if directories(cgroups).all(is_gone) {
+        return Ok(());
+    }
+    kill_all(cgroups);
     let deadline = Instant::now() + DRAIN_TIMEOUT;
     let mut result = Ok(());
     for directory in directories(cgroups) {
