@@ -176,8 +176,8 @@ impl Ledger {
     /// Replaces the per-task state immediately, and defers writing it to the next save.
     pub fn remember(&mut self, memory: Memory) {
         if memory != self.memory {
+            self.unsaved.memory |= memory.durable() != self.memory.durable();
             self.memory = memory;
-            self.unsaved.memory = true;
         }
     }
 
@@ -205,7 +205,7 @@ impl Ledger {
             self.unsaved.assignment = false;
         }
         if self.unsaved.memory {
-            write(&self.directory.join("memory.json"), &self.memory)?;
+            write(&self.directory.join("memory.json"), &self.memory.durable())?;
             self.unsaved.memory = false;
         }
         if self.unsaved.networks {

@@ -34,7 +34,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{Instrument as _, Span, field};
 
 use crate::reconcile::host::{Host, StepFailure};
-use crate::reconcile::ledger::SharedLedger;
+use crate::reconcile::ledger::{Ledger, SharedLedger};
 use crate::reconcile::metrics::AgentMetrics;
 use crate::reconcile::networks::Networks;
 use crate::reconcile::pass::pass;
@@ -184,7 +184,7 @@ impl<H: Host> Reconciler<H> {
         let left = START_WITHOUT_CONTROLLER.saturating_sub(started.elapsed());
         let is_awaited = !self.contact.was_made();
         let start_not_before = (is_awaited && !left.is_zero()).then(|| now + left.into());
-        let ledger = self.ledger.lock().await;
+        let mut ledger = self.ledger.lock().await;
         let want = ledger.assignment();
         self.host.keep_volumes(want);
         if is_awaited && want.generation == 0 {
@@ -198,11 +198,11 @@ impl<H: Host> Reconciler<H> {
         decided.hide_needless_pulls(|task| self.host.has_images(task));
         let spans: Vec<Span> = decided.steps.iter().map(|step| span_of(step, want)).collect();
         self.metrics.tasks(want.tasks.len(), have.containers.len());
-        let is_changed = decided.memory != *ledger.memory() || !ledger.is_saved();
+        ledger.remember(decided.memory);
+        let is_saved = ledger.is_saved();
         drop(ledger);
-        // Only this loop changes the per-task state.
-        if is_changed {
-            self.ledger.change(|ledger| ledger.set_memory(decided.memory)).await;
+        if !is_saved {
+            self.ledger.change(Ledger::save).await;
         }
 
         let ready = decided.report.tasks.iter().filter(|(_, status)| status.ready).map(|(task, _)| *task);

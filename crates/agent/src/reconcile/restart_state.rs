@@ -64,7 +64,7 @@ pub struct TaskMemory {
     /// The `post_start` commands have succeeded.
     #[serde(default)]
     pub post_started: bool,
-    /// A description of the step in progress.
+    /// A description of the step in progress. Only earlier releases stored it.
     #[serde(default)]
     pub activity: Option<String>,
     /// The furthest phase reported, so that reports never go backwards.
@@ -197,6 +197,23 @@ impl Memory {
         self.tasks.get(&task).cloned().unwrap_or_default()
     }
 
+    /// What must outlast the agent. The progress up to the start follows from the container, so a start needs only one sync.
+    #[must_use]
+    pub fn durable(&self) -> Self {
+        let durable = |(task, memory): (&TaskId, &TaskMemory)| {
+            let reached = memory.reached.filter(|phase| *phase >= Phase::Running);
+            let memory = TaskMemory {
+                activity: None,
+                reached,
+                reached_at: reached.and(memory.reached_at),
+                was_stopped: false,
+                ..memory.clone()
+            };
+            (memory != TaskMemory::default()).then_some((*task, memory))
+        };
+        Self { tasks: self.tasks.iter().filter_map(durable).collect() }
+    }
+
     /// Records that the host is shutting down while these tasks run.
     pub fn end_with_host(&mut self, tasks: impl IntoIterator<Item = TaskId>) {
         for task in tasks {
@@ -224,7 +241,7 @@ impl Memory {
                 memory.failure = None;
                 memory.start_failed = false;
                 memory.retry_at = None;
-                memory.post_started |= matches!(step, Step::Start { .. });
+                memory.post_started |= matches!(step, Step::Start { hooks, .. } if !hooks.is_empty());
                 if matches!(step, Step::Pull { .. }) {
                     memory.failed_pulls = 0;
                 }

@@ -33,6 +33,20 @@ fn task_is_pulled_created_and_started() {
 }
 
 #[test]
+fn a_start_changes_the_stored_state_once_and_survives_restarts_of_the_agent() {
+    let mut agent = LoneAgent::default();
+    agent.assign(1, web());
+    let mut phases = Vec::new();
+    for (steps, is_stored) in [(&["pull 1"][..], false), (&["create 1"], false), (&["start 1"], false), (&[], true)] {
+        assert_eq!(agent.turn(), steps);
+        agent.memory = agent.memory.durable();
+        assert_eq!(!agent.memory.tasks.is_empty(), is_stored);
+        phases.push(agent.says(1).phase);
+    }
+    assert_eq!(phases, [Phase::Preparing, Phase::Preparing, Phase::Starting, Phase::Running]);
+}
+
+#[test]
 fn tasks_beyond_the_limit_of_open_files_wait_and_say_so() {
     let mut agent = LoneAgent::default();
     agent.host.open_files = Some(16);

@@ -315,8 +315,10 @@ impl World {
         }
         let Some(host) = self.hosts.get_mut(&node) else { return };
         let bytes = |written: Result<String, serde_json::Error>| written.unwrap_or_default();
-        host.disk =
-            Some((bytes(serde_json::to_string(&agent.assignment)), bytes(serde_json::to_string(&agent.memory))));
+        host.disk = Some((
+            bytes(serde_json::to_string(&agent.assignment)),
+            bytes(serde_json::to_string(&agent.memory.durable())),
+        ));
     }
 
     /// Starts an agent from its persisted state.
