@@ -733,6 +733,11 @@ impl Store {
         if self.allows_stale_reads {
             return Ok(());
         }
+        // Its future has several KiB, and the future of each request would contain it.
+        Box::pin(self.apply_read_index()).await
+    }
+
+    async fn apply_read_index(&self) -> Result<(), ReadError> {
         let deadline = Instant::now() + self.inner.tuning.timeout;
         loop {
             let index = match self.leader() {

@@ -1,5 +1,6 @@
 //! The planner's state as a Raft state machine: commands are JSON for `planner::apply`.
 
+use std::io::{BufWriter, Write as _};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -9,6 +10,7 @@ use stack_planner::{Applied, Command, Entry, Rejected, State};
 use tokio::sync::watch;
 
 use crate::raft::machine::{ApplyEntryError, Machine, ReadSnapshot, WriteSnapshot};
+use crate::raft::snapshot::BUFFER_BYTES;
 
 /// The payload of a log entry.
 #[derive(Debug, Serialize, Deserialize)]
@@ -112,7 +114,11 @@ impl Machine for StateMachine {
 
     fn snapshot(&self) -> WriteSnapshot {
         let state = self.state.clone();
-        Box::new(move || serde_json::to_vec(&state))
+        Box::new(move |body| {
+            let mut buffered = BufWriter::with_capacity(BUFFER_BYTES, body);
+            serde_json::to_writer(&mut buffered, &state)?;
+            buffered.flush()
+        })
     }
 
     fn restorer(&self) -> ReadSnapshot {

@@ -26,7 +26,7 @@ pub struct ApplyEntryError {
 }
 
 /// Serializes the state as of the closure's creation.
-pub type WriteSnapshot = Box<dyn FnOnce() -> Result<Vec<u8>, serde_json::Error> + Send + Sync>;
+pub type WriteSnapshot = Box<dyn FnOnce(&mut dyn io::Write) -> io::Result<()> + Send + Sync>;
 
 /// Decodes a snapshot into the successor of a machine, which has the same watchers.
 pub type ReadSnapshot = Box<dyn FnOnce(&[u8]) -> Result<Box<dyn Machine>, serde_json::Error> + Send>;
@@ -118,12 +118,9 @@ impl RaftSnapshotBuilder<Types> for SnapshotBuilder {
     async fn build_snapshot(&mut self) -> Result<super::types::Snapshot, io::Error> {
         let write = self.write.take().ok_or_else(|| io::Error::other("a snapshot builder can be used only once"))?;
         let (meta, directory) = (self.meta.clone(), Arc::clone(&self.directory));
-        let file = stack_spawn::spawn_blocking(move || {
-            let body = write().map_err(io::Error::other)?;
-            snapshot::write(&directory, &meta, body)
-        })
-        .await
-        .map_err(io::Error::other)??;
+        let file = stack_spawn::spawn_blocking(move || snapshot::write(&directory, &meta, write))
+            .await
+            .map_err(io::Error::other)??;
         Ok(Snapshot { meta: self.meta.clone(), snapshot: file })
     }
 }

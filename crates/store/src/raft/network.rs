@@ -27,7 +27,7 @@ use stack_model::NodeId;
 use tokio_util::io::ReaderStream;
 
 use super::messages::{AppendResponse, VoteMessage};
-use super::snapshot::SnapshotFile;
+use super::snapshot::{BUFFER_BYTES, SnapshotFile};
 use super::types::{Member, RaftId, Snapshot, Types, Vote};
 use crate::distance::RoundTrip;
 
@@ -322,7 +322,7 @@ impl Connection {
         let value =
             http::HeaderValue::from_str(&vote).map_err(|error| StreamingError::Network(NetworkError::new(&error)))?;
         headers.insert(VOTE_HEADER, value);
-        let body = reqwest::Body::wrap_stream(ReaderStream::with_capacity(std::io::Cursor::new(portable), 256 * 1024));
+        let body = reqwest::Body::wrap_stream(ReaderStream::with_capacity(portable, BUFFER_BYTES));
         let timeout = self.network.snapshot_timeout;
         let bytes = self.post(RPCTypes::InstallSnapshot, SNAPSHOT, headers, body, timeout).await?;
         serde_json::from_slice(&bytes).map_err(|error| StreamingError::Network(NetworkError::new(&error)))

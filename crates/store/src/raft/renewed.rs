@@ -62,7 +62,7 @@ pub async fn begin(
     let meta = SnapshotMeta { last_log_id: Some(last), last_membership: StoredMembership::new(Some(last), members) };
     let snapshots = directory.join("snapshots");
     snapshot::prepare(&snapshots)?;
-    snapshot::write(&snapshots, &meta, state.to_vec())?;
+    snapshot::write(&snapshots, &meta, |body| body.write_all(state))?;
     let mut log = LogStore::open(&directory.join("log"))?;
     let written = async {
         log.save_vote(&Vote::new(FIRST_TERM, own)).await?;

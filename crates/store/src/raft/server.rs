@@ -11,12 +11,15 @@ use axum::http::{HeaderMap, HeaderValue};
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
+use futures::TryStreamExt as _;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::raft::{TransferLeaderRequest, VoteRequest};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use stack_api::{ErrorBody, ErrorCode};
 use stack_routing::post;
+use tokio::io::{AsyncRead, AsyncReadExt as _};
+use tokio_util::io::StreamReader;
 
 use super::messages::{AppendResponse, VoteMessage};
 use super::types::{Committed, RaftId, Snapshot, Types, Vote};
@@ -132,11 +135,20 @@ async fn install(State(served): State<Served>, headers: HeaderMap, body: Body) -
     receive(&served, vote, body).await.unwrap_or_else(|error| reject(ErrorCode::Unavailable, error))
 }
 
+/// Reads a stream on a blocking thread.
+struct BlockingReader<R>(tokio::runtime::Handle, R);
+
+impl<R: AsyncRead + Unpin> io::Read for BlockingReader<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.0.block_on(self.1.read(buffer))
+    }
+}
+
 async fn receive(served: &Served, vote: Vote, body: Body) -> io::Result<Response> {
-    // Installing it needs the whole state in memory anyway.
-    let portable = axum::body::to_bytes(body, usize::MAX).await.map_err(io::Error::other)?;
+    let body = StreamReader::new(body.into_data_stream().map_err(io::Error::other));
+    let portable = BlockingReader(tokio::runtime::Handle::current(), body);
     let directory = Arc::clone(&served.snapshots);
-    let (meta, snapshot) = stack_spawn::spawn_blocking(move || snapshot::received(&directory, &portable))
+    let (meta, snapshot) = stack_spawn::spawn_blocking(move || snapshot::received(&directory, portable))
         .await
         .map_err(io::Error::other)??;
     Ok(respond(served.raft.install_full_snapshot(vote, Snapshot { meta, snapshot }).await))

@@ -1,16 +1,18 @@
 //! Snapshot files: `TERM-LEADER-INDEX.snapshot`, written to a temporary file, synced and renamed, so they are always complete.
 //!
 //! A file has one line of JSON (Raft's metadata, length and CRC-32 of the body) and the body, which may be encrypted. Other controllers
-//! have other keys, so they get the same format with a plain body.
+//! have other keys, so they get the same format with a plain body. Without encryption, a snapshot is streamed when it is written,
+//! sent and received.
 
 use std::fs::{DirBuilder, File, OpenOptions};
 use std::io::{self, Read, Seek, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use serde::{Deserialize, Serialize};
+use tokio::io::AsyncRead;
 
 use super::types::SnapshotMeta;
 
@@ -18,6 +20,10 @@ const SUFFIX: &str = ".snapshot";
 const TEMPORARY: &str = ".partial";
 /// The maximum length of the header line.
 const MAX_HEADER: usize = 1024 * 1024;
+/// An encrypted body names its key within this many bytes.
+const KEY_ID_BYTES: u64 = 64;
+/// The buffer of a snapshot that is written, sent or received.
+pub const BUFFER_BYTES: usize = 256 * 1024;
 
 #[derive(Serialize, Deserialize)]
 struct Header {
@@ -44,10 +50,17 @@ impl SnapshotFile {
         &self.path
     }
 
-    /// The snapshot as it is sent to another controller.
-    pub fn portable(&self) -> io::Result<Vec<u8>> {
+    /// The snapshot as it is sent to another controller, which verifies it.
+    pub fn portable(&self) -> io::Result<Box<dyn AsyncRead + Send + Unpin>> {
+        let (mut reader, mut start) = (io::BufReader::new(self.reader()?), Vec::new());
+        read_header(&mut reader)?;
+        reader.take(KEY_ID_BYTES).read_to_end(&mut start)?;
+        if stack_keyring::key_of(&start).is_none() {
+            return Ok(Box::new(tokio::fs::File::from_std(self.reader()?)));
+        }
         let (meta, body) = self.read()?;
-        Ok([header_line(&meta, &body)?, body].concat())
+        let header = header_line(&meta, body.len() as u64, crc32fast::hash(&body))?;
+        Ok(Box::new(tokio::io::AsyncReadExt::chain(io::Cursor::new(header), io::Cursor::new(body))))
     }
 
     /// Reopens the file from the start.
@@ -67,24 +80,54 @@ impl SnapshotFile {
     /// # Errors
     /// Fails on an I/O error or a checksum mismatch.
     pub fn read(&self) -> io::Result<(SnapshotMeta, Vec<u8>)> {
-        let (meta, body) = parse(io::BufReader::new(self.reader()?), &self.path)?;
-        Ok((meta, stack_keyring::of(&self.path).decrypt(body)?))
+        let mut reader = io::BufReader::new(self.reader()?);
+        let header = read_header(&mut reader)?;
+        let mut body = Vec::with_capacity(usize::try_from(self.file.metadata()?.len()).unwrap_or(0));
+        copy_body(&header, &mut reader, &mut body, &self.path)?;
+        Ok((header.meta, stack_keyring::of(&self.path).decrypt(body)?))
     }
 }
 
-fn parse(mut reader: impl io::BufRead, path: &Path) -> io::Result<(SnapshotMeta, Vec<u8>)> {
-    let header = read_header(&mut reader)?;
-    let mut body = Vec::new();
-    reader.read_to_end(&mut body)?;
-    if body.len() as u64 != header.length || crc32fast::hash(&body) != header.crc32 {
+/// Counts and hashes what passes through.
+struct Checksummed<W> {
+    output: W,
+    length: u64,
+    crc32: crc32fast::Hasher,
+}
+
+impl<W> Checksummed<W> {
+    fn new(output: W) -> Self {
+        Self { output, length: 0, crc32: crc32fast::Hasher::new() }
+    }
+}
+
+impl<W: Write> Write for Checksummed<W> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.output.write_all(bytes)?;
+        self.length += bytes.len() as u64;
+        self.crc32.update(bytes);
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.output.flush()
+    }
+}
+
+fn copy_body(header: &Header, reader: &mut impl Read, output: &mut dyn Write, path: &Path) -> io::Result<()> {
+    let mut body = Checksummed::new(output);
+    io::copy(reader, &mut body)?;
+    if (body.length, body.crc32.finalize()) != (header.length, header.crc32) {
         return Err(damaged(path, "its checksum does not match"));
     }
-    Ok((header.meta, body))
+    Ok(())
 }
 
-fn header_line(meta: &SnapshotMeta, body: &[u8]) -> io::Result<Vec<u8>> {
-    let mut line =
-        serde_json::to_vec(&Header { meta: meta.clone(), length: body.len() as u64, crc32: crc32fast::hash(body) })?;
+/// It has the same length for every body, so it can be written after the body.
+fn header_line(meta: &SnapshotMeta, length: u64, crc32: u32) -> io::Result<Vec<u8>> {
+    let encode = |length, crc32| serde_json::to_vec(&Header { meta: meta.clone(), length, crc32 });
+    let mut line = encode(length, crc32)?;
+    line.resize(encode(u64::MAX, u32::MAX)?.len(), b' ');
     line.push(b'\n');
     Ok(line)
 }
@@ -161,18 +204,37 @@ fn temporary(directory: &Path) -> io::Result<(File, PathBuf)> {
 }
 
 /// Writes a snapshot and makes it the newest one.
-pub(super) fn write(directory: &Path, meta: &SnapshotMeta, body: Vec<u8>) -> io::Result<SnapshotFile> {
+pub(super) fn write(
+    directory: &Path,
+    meta: &SnapshotMeta,
+    body: impl FnOnce(&mut dyn Write) -> io::Result<()>,
+) -> io::Result<SnapshotFile> {
     let (file, path) = write_temporary(directory, meta, body)?;
     file.sync_all()?;
     rename(directory, meta, &path)
 }
 
-fn write_temporary(directory: &Path, meta: &SnapshotMeta, body: Vec<u8>) -> io::Result<(File, PathBuf)> {
-    let body = stack_keyring::of(directory).encrypt(body)?;
-    let (mut file, path) = temporary(directory)?;
-    let written = file.write_all(&header_line(meta, &body)?).and_then(|()| file.write_all(&body));
+fn write_temporary(
+    directory: &Path,
+    meta: &SnapshotMeta,
+    body: impl FnOnce(&mut dyn Write) -> io::Result<()>,
+) -> io::Result<(File, PathBuf)> {
+    let (keyring, (file, path)) = (stack_keyring::of(directory), temporary(directory)?);
+    let write = || {
+        (&file).write_all(&header_line(meta, 0, 0)?)?;
+        let mut stored = Checksummed::new(&file);
+        if keyring.current().is_some() {
+            // The format has one authentication tag for the whole body.
+            let mut plain = Vec::new();
+            body(&mut plain)?;
+            stored.write_all(&keyring.encrypt(plain)?)?;
+        } else {
+            body(&mut stored)?;
+        }
+        file.write_all_at(&header_line(meta, stored.length, stored.crc32.finalize())?, 0)
+    };
     // A full disk should get its space back. The next start removes the file otherwise.
-    written.inspect_err(|_| drop(std::fs::remove_file(&path)))?;
+    write().inspect_err(|_| drop(std::fs::remove_file(&path)))?;
     Ok((file, path))
 }
 
@@ -181,7 +243,7 @@ pub(super) fn convert(directory: &Path) -> io::Result<()> {
     prepare(directory)?;
     let Some(file) = latest(directory)? else { return Ok(()) };
     let (meta, body) = file.read()?;
-    write(directory, &meta, body).map(drop)
+    write(directory, &meta, |output| output.write_all(&body)).map(drop)
 }
 
 /// Installs a received snapshot as the newest one.
@@ -210,12 +272,15 @@ fn rename(directory: &Path, meta: &SnapshotMeta, path: &Path) -> io::Result<Snap
     Ok(snapshot)
 }
 
-/// Validates a snapshot from another controller, and stores it in an unlinked file. Its plain form never reaches the disk.
-pub(super) fn received(directory: &Path, portable: &[u8]) -> io::Result<(SnapshotMeta, SnapshotFile)> {
-    let (meta, body) = parse(portable, Path::new("from the leader"))?;
-    let (file, path) = write_temporary(directory, &meta, body)?;
+/// Validates a snapshot from another controller, and stores it in an unlinked file. With encryption at rest, its plain form never
+/// reaches the disk.
+pub(super) fn received(directory: &Path, portable: impl Read) -> io::Result<(SnapshotMeta, SnapshotFile)> {
+    let mut reader = io::BufReader::with_capacity(BUFFER_BYTES, portable);
+    let header = read_header(&mut reader)?;
+    let body = |output: &mut dyn Write| copy_body(&header, &mut reader, output, Path::new("from the leader"));
+    let (file, path) = write_temporary(directory, &header.meta, body)?;
     std::fs::remove_file(&path)?;
-    Ok((meta, SnapshotFile { file: Arc::new(file), path }))
+    Ok((header.meta, SnapshotFile { file: Arc::new(file), path }))
 }
 
 #[cfg(test)]
@@ -234,8 +299,8 @@ mod tests {
             }),
             ..SnapshotMeta::default()
         };
-        let first = write(directory.path(), &meta(9), b"nine".to_vec()).unwrap();
-        write(directory.path(), &meta(10), b"ten".to_vec()).unwrap();
+        let first = write(directory.path(), &meta(9), |body| body.write_all(b"nine")).unwrap();
+        write(directory.path(), &meta(10), |body| body.write_all(b"ten")).unwrap();
         std::fs::write(directory.path().join("1-1.partial"), b"half").unwrap();
         prepare(directory.path()).unwrap();
         let found = latest(directory.path()).unwrap().unwrap();
@@ -244,7 +309,11 @@ mod tests {
         assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 1);
 
         let mut bytes = std::fs::read(found.path()).unwrap();
+        assert_eq!(received(directory.path(), bytes.as_slice()).unwrap().1.read().unwrap().1, b"ten");
+        received(directory.path(), &bytes[..bytes.len() - 1]).unwrap_err();
         *bytes.last_mut().unwrap() ^= 1;
+        received(directory.path(), bytes.as_slice()).unwrap_err();
+        assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 1);
         std::fs::write(found.path(), bytes).unwrap();
         let error = latest(directory.path()).unwrap().unwrap().read().unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::InvalidData);

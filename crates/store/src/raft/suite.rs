@@ -23,7 +23,7 @@ impl Machine for Counter {
 
     fn snapshot(&self) -> WriteSnapshot {
         let count = self.0;
-        Box::new(move || serde_json::to_vec(&count))
+        Box::new(move |body| write!(body, "{count}"))
     }
 
     fn restorer(&self) -> ReadSnapshot {
