@@ -72,10 +72,12 @@ pub fn apply(state: &mut State, entry: Entry, command: Command) -> Result<Applie
         networks::track(&before, state);
         crate::ingress::restore::reopen(state, confirmed);
         crate::ingress::track(&before, state);
+        state.update_volume_index();
         announce(&before, state);
         stamps::record(&before, state);
         access::track(&before, state);
         state.update_network_index();
+        state.update_volume_index();
         state.update_references();
     }
     if outcome.as_ref().is_ok_and(|applied| applied.changed) {

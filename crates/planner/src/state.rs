@@ -123,6 +123,7 @@ pub struct State {
     pub(crate) service_ids: OrdMap<String, ServiceKey>,
     /// Index over `volumes`, as of the last entry.
     pub(crate) anonymous_index: AnonymousIndex,
+    pub(crate) volume_index: crate::volumes::index::VolumeIndex,
     pub(crate) network_index: NetworkIndex,
     pub(crate) references: References,
 }

@@ -173,6 +173,7 @@ impl TryFrom<StoredState> for State {
             state.insert_task(task.into_task(spec));
         }
         state.update_network_index();
+        state.update_volume_index();
         state.anonymous_index.follow(&OrdMap::new(), &state.volumes);
         Ok(state)
     }

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `record`, `stored` | which copies the state has recorded |
 //! | `tracking`, `anonymous` | how `apply` records them |
+//! | `index` | which volumes and services concern a node |
 //! | [`copies`] | which copies exist, and in which state |
 //! | [`losses`] | which copies their disks have lost |
 //! | [`departures`] | which volumes a rename has detached |
@@ -24,6 +25,7 @@ pub mod copies;
 pub mod departures;
 pub(crate) mod first_writes;
 pub mod groups;
+pub(crate) mod index;
 pub mod inventory;
 pub mod location;
 pub mod losses;

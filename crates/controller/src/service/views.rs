@@ -7,7 +7,7 @@ use stack_api::views::{
     ControllerView, NodeView, ServiceView, StackStatus, StackView, TaskView, TokensView, UnplacedView,
 };
 use stack_model::spec::{PublishedPort, RestartCondition};
-use stack_model::{Node, NodeId, NodeRole, Readiness, ServiceKey, StackName, Task};
+use stack_model::{Node, NodeId, Readiness, ServiceKey, StackName, Task};
 use stack_planner::rollout::published_ports;
 use stack_planner::{Service, Stack, State, UpdateState, is_current, service_status};
 use stack_store::membership::Membership;
@@ -18,7 +18,7 @@ pub(super) fn count(number: usize) -> u32 {
 
 /// The controllers' addresses, ordered by node id.
 pub(crate) fn controller_addresses(state: &State) -> Vec<SocketAddr> {
-    state.nodes.values().filter(|node| node.role == NodeRole::Controller).map(|node| node.address).collect()
+    state.controller_nodes().map(|node| node.address).collect()
 }
 
 pub(super) fn tokens(state: &State) -> Option<TokensView> {

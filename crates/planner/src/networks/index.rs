@@ -9,7 +9,7 @@ use std::sync::Arc;
 use imbl::{OrdMap, OrdSet};
 use ipnet::{IpNet, Ipv4Net};
 use stack_model::node::PROTOCOL_0_3;
-use stack_model::{Node, NodeId, ServiceKey};
+use stack_model::{Node, NodeId, NodeRole, ServiceKey};
 
 use super::Network;
 use crate::shared_map::{SharedMap, sides};
@@ -27,6 +27,7 @@ pub(crate) struct NetworkIndex {
     pub(super) unused: Names,
     /// The networks with static addresses.
     pub(super) with_fixed: Names,
+    pub(super) with_standalone: Names,
     pub(super) vnis: OrdSet<u32>,
     /// The IPv4 addresses of all subnets, as maximal ranges from the first address to the last. Subnets never overlap.
     allocated: OrdMap<u32, u32>,
@@ -34,6 +35,7 @@ pub(crate) struct NetworkIndex {
     routes: OrdMap<Ipv4Net, u32>,
     /// The nodes of releases before [`PROTOCOL_0_3`].
     pub(super) outdated_nodes: OrdSet<NodeId>,
+    controller_nodes: OrdSet<NodeId>,
 }
 
 /// It is derived from other fields of the state.
@@ -85,6 +87,11 @@ impl State {
         self.network_index.of(&self.networks, &self.nodes)
     }
 
+    /// The nodes with the role of a controller. During a change of a role and after a recovery, [`State::controllers`] differs.
+    pub fn controller_nodes(&self) -> impl Iterator<Item = &Node> {
+        self.network_index().controller_nodes.clone().into_iter().filter_map(|id| self.nodes.get(&id))
+    }
+
     /// Stores the index, so that its readers have nothing to catch up with.
     pub(crate) fn update_network_index(&mut self) {
         self.network_index.follow(&self.networks, &self.nodes);
@@ -107,6 +114,7 @@ impl NetworkIndex {
         for (old, new) in before.diff(nodes).map(sides) {
             if let Some((id, node)) = old {
                 self.outdated_nodes.remove(id);
+                self.controller_nodes.remove(id);
                 for route in ipv4(&node.description.routes) {
                     match self.routes.get_mut(&route) {
                         Some(hosts) if *hosts > 1 => *hosts -= 1,
@@ -115,6 +123,7 @@ impl NetworkIndex {
                 }
             }
             if let Some((id, node)) = new {
+                self.controller_nodes.extend((node.role == NodeRole::Controller).then_some(*id));
                 self.outdated_nodes.extend((node.description.protocol < PROTOCOL_0_3).then_some(*id));
                 ipv4(&node.description.routes).for_each(|route| *self.routes.entry(route).or_default() += 1);
             }
@@ -143,6 +152,7 @@ impl NetworkIndex {
             };
             follow(&mut self.unused, |network| network.tasks.is_empty() && network.services.is_empty());
             follow(&mut self.with_fixed, |network| !network.fixed.is_empty());
+            follow(&mut self.with_standalone, |network| !network.standalone.is_empty());
             let [had, has] = [old, new].map(|side| side.map(|one| (one.vni, &one.subnets, &one.added_subnets)));
             if had != has {
                 if let Some(network) = old {

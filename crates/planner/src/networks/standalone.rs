@@ -146,7 +146,9 @@ pub fn attachment_responses(
 #[must_use]
 pub fn are_as_declared(state: &State, node: NodeId, requests: &AttachmentRequests) -> bool {
     let mut left = requests.values().map(BTreeMap::len).sum::<usize>();
-    for (name, network) in state.networks.iter() {
+    for (name, network) in
+        state.network_index().with_standalone.iter().filter_map(|name| state.networks.get_key_value(&**name))
+    {
         for (container, member) in network.standalone.iter().filter(|(_, member)| member.node == node) {
             match requests.get(name).and_then(|desired| desired.get(container)) {
                 Some(request) if request.names == member.names => left -= 1,

@@ -436,13 +436,13 @@ pub fn kept(state: &State, node: NodeId) -> Option<BTreeSet<String>> {
         kept.extend(orphans.map(|(_, name)| name.to_owned()));
         let detached = volumes::departures::detached(state).filter(|found| found.nodes(state).any(|one| one == node));
         kept.extend(detached.map(|found| found.name.to_owned()));
-        // Most hosts of a large cluster have no volume, and each of their assignments would visit all services.
-        if reported.is_none_or(OrdMap::is_empty) && !state.volumes.values().any(|one| one.keepers().contains(&node)) {
-            return kept;
-        }
-        let stable = state.services.iter().filter(|(_, service)| keeps_stranded && !service.removing);
+        let index = state.volume_index();
+        let users: BTreeSet<_> =
+            index.names_on(state, node).into_iter().flat_map(|name| index.possible_users(name)).collect();
+        let services = || users.iter().filter_map(|key| state.services.get_key_value(*key));
+        let stable = services().filter(|(_, service)| keeps_stranded && !service.removing);
         let stable: Vec<_> = stable.filter_map(|(key, service)| Some((key, service.as_stable()?))).collect();
-        for (key, service) in state.services.iter().chain(stable.iter().map(|(key, service)| (*key, service))) {
+        for (key, service) in services().chain(stable.iter().map(|(key, service)| (*key, service))) {
             let anonymous = state.anonymous_index.of_service(key).filter(|_| !service.removing);
             let anonymous = anonymous.filter_map(|name| state.volumes.get_key_value(name));
             let recorded =

@@ -108,18 +108,22 @@ fn synchronous_in<'a>(state: &'a State, name: &str) -> Option<&'a StackName> {
     let is_it = |volume: &VolumeSpec| {
         volume.standby.is_some_and(|standby| standby.sync_size.is_some()) && volume.slot_of(name).is_some()
     };
-    let mut deployed = state.services.iter().filter(|(_, service)| !service.removing);
-    deployed.find(|(_, service)| service.task_spec.volumes.values().any(is_it)).map(|(key, _)| &key.stack)
+    let index = state.volume_index();
+    let users = index.possible_users(name).filter_map(|key| state.services.get_key_value(key));
+    let synchronous = users.filter(|(_, service)| !service.removing && service.task_spec.volumes.values().any(is_it));
+    synchronous.map(|(key, _)| &key.stack).min()
 }
 
 /// A node's part in the pairings.
 #[must_use]
 pub fn assigned(state: &State, node: NodeId) -> Pairings {
-    let mut assigned = Pairings::default();
-    for (name, volume) in state.volumes.iter().filter(|(_, one)| one.replication.is_some()) {
-        if !state.supports(node, PROTOCOL_0_4) {
-            break;
-        }
+    let (mut assigned, index) = (Pairings::default(), state.volume_index());
+    if !index.has_replicated() || !state.supports(node, PROTOCOL_0_4) {
+        return assigned;
+    }
+    assigned.are_unknown = reconciliation::awaited_hosts(state).is_some();
+    let volumes = index.names_on(state, node).into_iter().filter_map(|name| state.volumes.get_key_value(name));
+    for (name, volume) in volumes.filter(|(_, one)| one.replication.is_some()) {
         let pairing =
             of(state, name).filter(|one| one.terms.holder == node || one.grantors().any(|other| other == node));
         assigned.volumes.extend(pairing.map(|pairing| (name.clone(), pairing.clone())));
@@ -129,7 +133,6 @@ pub fn assigned(state: &State, node: NodeId) -> Pairings {
         if volume.is_on(node) {
             assigned.synchronous.extend(synchronous_in(state, name).map(|stack| (name.clone(), stack.clone())));
         }
-        assigned.are_unknown = reconciliation::awaited_hosts(state).is_some();
     }
     assigned
 }
