@@ -12,6 +12,7 @@ use stack_api::views::{ImageSource, ImageView, ResolvedImage};
 use stack_identity::mesh::with_request_id;
 use stack_impact::registry_paths;
 use stack_model::access::{ObjectKind, Role};
+use stack_model::node::PROTOCOL_0_4;
 use stack_model::signature::Signature;
 use stack_model::spec::{PullPolicy, ServiceSpec};
 use stack_model::{Digest, Node, Readiness, Reference, RegistryCredential, StackName, StackSpec, registry_of};
@@ -23,6 +24,8 @@ use super::{Context, Deadline, Failure};
 
 /// The timeout for a host to list its images.
 const HOST_TIMEOUT: Duration = Duration::from_secs(3);
+/// What is left for the hosts after a registry has used up the time of a deploy.
+const MIN_HOST_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// An error resolving an image name.
 #[derive(Debug, thiserror::Error)]
@@ -301,7 +304,7 @@ pub(super) async fn follow_local_tag(context: &Context, state: &State, service: 
     if service.container.pull_policy == PullPolicy::Always || digest_in(&image.reference).is_some() {
         return;
     }
-    let (_, found) = ask_hosts(context, state, &image.reference, deadline).await;
+    let (_, found) = ask_hosts(context, state, &image.reference, Hosts::Unrecorded, deadline).await;
     let on_hosts = match authority(PullPolicy::Missing, &found, image.digest.as_ref()) {
         Resolver::Hosts(digest) => Some(digest),
         Resolver::Registry { .. } | Resolver::Unavailable => None,
@@ -327,9 +330,24 @@ async fn resolve(
     if let Some(digest) = kept.as_ref().filter(|_| policy != PullPolicy::Always) {
         return Ok(ResolvedImage { warning, ..everywhere(digest.clone()) });
     }
+    let from_registry = async || {
+        in_time(reference, deadline, context.resolver.resolve(reference, state.registry_credential(reference))).await
+    };
+    let ask = async |hosts| ask_hosts(context, state, reference, hosts, deadline).await;
+    let mut answer = None;
     let (asked, found) = match policy {
         PullPolicy::Always => (0, Vec::new()),
-        PullPolicy::Missing | PullPolicy::Never => ask_hosts(context, state, reference, deadline).await,
+        PullPolicy::Never => ask(Hosts::All).await,
+        PullPolicy::Missing => {
+            let (_, unrecorded) = ask(Hosts::Unrecorded).await;
+            if !matches!(authority(policy, &unrecorded, deployed), Resolver::Hosts(_)) {
+                match from_registry().await {
+                    Ok(digest) => return Ok(response(digest, ImageSource::Registry)),
+                    failure => answer = Some(failure),
+                }
+            }
+            ask(Hosts::All).await
+        }
     };
     let on_hosts = |digest: Digest| {
         let nodes = found.iter().filter(|image| image.digest == digest).count();
@@ -351,8 +369,11 @@ async fn resolve(
             .into());
         }
     };
-    let credential = state.registry_credential(reference);
-    match (in_time(reference, deadline, context.resolver.resolve(reference, credential)).await, otherwise) {
+    let answer = match answer {
+        Some(answer) => answer,
+        None => from_registry().await,
+    };
+    match (answer, otherwise) {
         (Ok(digest), _) => Ok(response(digest, ImageSource::Registry)),
         // An outage is temporary, but an expired login is not, and every deploy would silently use the old image.
         (Err(error), _) if error.login_failed && !is_kept => Err(Failure::from(error).with_hint(format!(
@@ -392,9 +413,23 @@ async fn in_time(
     })
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Hosts {
+    /// For the images that they have pulled, of which the cluster has no record.
+    All,
+    /// Those of earlier releases. The others record the name of each image that is in no registry before its client gets a response.
+    Unrecorded,
+}
+
 /// The number of hosts queried, and the responses of those that have the image.
-async fn ask_hosts(context: &Context, state: &State, reference: &str, deadline: Deadline) -> (u32, Vec<ImageView>) {
-    let timeout = deadline.first_step(HOST_TIMEOUT);
+async fn ask_hosts(
+    context: &Context,
+    state: &State,
+    reference: &str,
+    hosts: Hosts,
+    deadline: Deadline,
+) -> (u32, Vec<ImageView>) {
+    let timeout = deadline.first_step(HOST_TIMEOUT).max(MIN_HOST_TIMEOUT);
     let query = ImageQuery { reference: reference.to_owned() };
     let ask = |node: &Node| {
         let target = (node.id, node.address);
@@ -410,7 +445,8 @@ async fn ask_hosts(context: &Context, state: &State, reference: &str, deadline: 
         }
     };
     let ready = state.nodes.values().filter(|node| node.readiness == Readiness::Ready);
-    let mut questions: FuturesUnordered<_> = ready.map(ask).collect();
+    let mut questions: FuturesUnordered<_> =
+        ready.filter(|node| hosts == Hosts::All || !state.supports(node.id, PROTOCOL_0_4)).map(ask).collect();
     let asked = u32::try_from(questions.len()).unwrap_or(u32::MAX);
     let mut found = Vec::new();
     while let Some(response) = questions.next().await {

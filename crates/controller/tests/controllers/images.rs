@@ -1,6 +1,8 @@
 //! Access control for images between hosts.
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
+use std::time::Duration;
+
 use crate::support::{CALL, Host, description, post, stack, tuning, until};
 use serde_json::json;
 use stack_api::session::{
@@ -11,7 +13,8 @@ use stack_api::views::DeployResponse;
 use stack_api::{Client, Endpoint, ErrorCode, routes};
 use stack_controller::join_cluster;
 use stack_identity::{JoinTarget, NodeIdentity};
-use stack_model::{Digest, ManifestSummary, NodeId};
+use stack_model::node::PROTOCOL;
+use stack_model::{Digest, ManifestSummary, NodeDescription, NodeId};
 use stack_planner::Command;
 
 struct Worker {
@@ -110,4 +113,29 @@ async fn a_node_may_have_the_images_that_it_is_asked_to_build_with() {
     // The node does not respond, but access was granted.
     post::<_, serde_json::Value>(&host.local(), routes::NODE_BUILD, &["builds"], &build).await.unwrap_err();
     assert_eq!(permission().await, ImagesAnswer::Permitted { belongs: true });
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_deploy_asks_no_host_for_an_image_that_its_registry_has() {
+    let host = Host::first(tuning()).await;
+    let (worker, listener) = (Worker::join("one", &host).await, std::net::TcpListener::bind("127.0.0.1:0").unwrap());
+    listener.set_nonblocking(true).unwrap();
+    let (store, id) = (host.controller().store(), worker.identity.node);
+    let description = NodeDescription { protocol: PROTOCOL, ..description("one") };
+    store.propose(&Command::DescribeNode { id, address: listener.local_addr().unwrap(), description }).await.unwrap();
+    let beat = stack_spawn::spawn(async move {
+        loop {
+            let request = HeartbeatRequest { node: id, life: None };
+            let _: Result<HeartbeatResponse, _> = post(&worker.client, routes::NODE_HEARTBEAT, &[], &request).await;
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    });
+    until("a ready node", async || store.state().is_up(id).then_some(())).await;
+    let mut spec = serde_json::to_value(stack("shop", "web", 0)).unwrap();
+    for (policy, asks) in [("missing", false), ("never", true)] {
+        spec["spec"]["services"]["web"]["container"]["pull_policy"] = json!(policy);
+        let deployed = post::<_, DeployResponse>(&host.local(), routes::DEPLOY, &["shop"], &spec).await;
+        assert_eq!((deployed.is_ok(), listener.accept().is_ok()), (!asks, asks), "{policy}");
+    }
+    beat.abort();
 }
