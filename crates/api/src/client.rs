@@ -137,6 +137,12 @@ pub const STREAM_WINDOW: u32 = 1024 * 1024;
 /// The flow-control window of a connection: the maximum of HTTP/2, so that an unread stream does not block the others.
 pub const CONNECTION_WINDOW: u32 = (1 << 31) - 1;
 
+#[derive(Clone, Copy)]
+enum Purpose {
+    Calls,
+    Session,
+}
+
 /// No target has responded yet.
 const UNKNOWN: usize = usize::MAX;
 /// A controller that does not accept a connection within this time is skipped while others remain.
@@ -198,7 +204,22 @@ impl Client {
     /// Fails if the identity is missing or invalid.
     pub fn new(endpoint: Endpoint, identity: Option<&Identity>) -> Result<Self, ClientError> {
         let missing = || ClientError::Identity { reason: "none was provided".to_owned() };
-        Self::with_tls(endpoint, &|| tls_config(identity.ok_or_else(missing)?), &http::HeaderMap::new())
+        let tls = || tls_config(identity.ok_or_else(missing)?);
+        Self::with_tls(endpoint, &tls, &http::HeaderMap::new(), Purpose::Calls)
+    }
+
+    /// Creates the client of a node's session with one controller. It sends no HTTP/2 pings, which would outnumber the heartbeats of a
+    /// large cluster, so its owner must replace it when a heartbeat fails.
+    ///
+    /// # Errors
+    /// Fails if the identity is invalid.
+    pub fn for_session(controller: SocketAddr, identity: &Identity) -> Result<Self, ClientError> {
+        Self::with_tls(
+            Endpoint::Controllers(vec![controller]),
+            &|| tls_config(identity),
+            &http::HeaderMap::new(),
+            Purpose::Session,
+        )
     }
 
     /// Creates a client for the controllers in an access token.
@@ -216,13 +237,14 @@ impl Client {
             Ok(config)
         };
         let headers = http::HeaderMap::from_iter([(http::header::AUTHORIZATION, bearer)]);
-        Self::with_tls(Endpoint::Controllers(token.controllers().to_vec()), &tls, &headers)
+        Self::with_tls(Endpoint::Controllers(token.controllers().to_vec()), &tls, &headers, Purpose::Calls)
     }
 
     fn with_tls(
         endpoint: Endpoint,
         tls: &dyn Fn() -> Result<rustls::ClientConfig, ClientError>,
         headers: &http::HeaderMap,
+        purpose: Purpose,
     ) -> Result<Self, ClientError> {
         let builder = || reqwest::Client::builder().no_proxy().connect_timeout(Duration::from_secs(3));
         let broken = |error: reqwest::Error| ClientError::Identity { reason: error.to_string() };
@@ -233,11 +255,15 @@ impl Client {
                 .resolve(name, address)
                 .tcp_keepalive(Duration::from_secs(5))
                 .http2_initial_stream_window_size(STREAM_WINDOW)
-                .http2_initial_connection_window_size(CONNECTION_WINDOW)
-                .http2_keep_alive_interval(Duration::from_secs(2))
-                .http2_keep_alive_timeout(Duration::from_secs(4))
-                .build()
-                .map_err(broken)?;
+                .http2_initial_connection_window_size(CONNECTION_WINDOW);
+            let http = match purpose {
+                Purpose::Calls => http
+                    .http2_keep_alive_interval(Duration::from_secs(2))
+                    .http2_keep_alive_timeout(Duration::from_secs(4)),
+                // Otherwise each loop of a session makes a handshake of its own, until one of them has found HTTP/2.
+                Purpose::Session => http.http2_prior_knowledge(),
+            };
+            let http = http.build().map_err(broken)?;
             let base = format!("https://{name}:{}", address.port());
             Ok(Target { name: address.to_string(), address: Some(address), base, http, socket: None })
         };

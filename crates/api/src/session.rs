@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use stack_model::{
@@ -99,6 +100,13 @@ pub struct HeartbeatResponse {
     /// releases.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub delay_milliseconds: u64,
+}
+
+/// The interval of what an idle node repeats, such as a long poll, in a cluster with this [`HeartbeatResponse::delay_milliseconds`].
+/// So the leader's rate of these requests has a limit, as that of heartbeats has.
+#[must_use]
+pub fn stretched(interval: Duration, heartbeat_delay: Duration) -> Duration {
+    interval + heartbeat_delay * 20
 }
 
 /// A node's Raft membership.

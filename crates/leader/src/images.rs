@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use stack_model::node::PROTOCOL_0_2;
-use stack_model::{Availability, Digest, Milliseconds, NodeId, Readiness, Timestamp};
+use stack_model::{Digest, Milliseconds, Node, NodeId, Readiness, Timestamp};
 
 use crate::{Decision, Now, PureStep};
 use stack_planner::command::Command;
@@ -20,7 +20,7 @@ const MIN_COPY_BYTES_PER_SECOND: u64 = 10 << 20;
 const PRUNE_INTERVAL: Milliseconds = Milliseconds::from_seconds(3600);
 const UNTAGGED_RETENTION: Milliseconds = Milliseconds::from_seconds(7 * 24 * 3600);
 
-type Inputs = (Images, Vec<(NodeId, Readiness, Availability)>, Option<Reconciliation>);
+type Inputs = (Images, imbl::OrdMap<NodeId, Node>, Option<Reconciliation>);
 
 /// Chooses hosts for the copies.
 #[derive(Debug, Clone)]
@@ -28,24 +28,28 @@ pub struct Copies {
     desired: usize,
     /// Most changes of the state affect neither images nor hosts.
     seen: Option<Inputs>,
+    /// When time alone may change the decision.
+    due: Option<Timestamp>,
     deadlines: BTreeMap<(Digest, NodeId), Timestamp>,
 }
 
 impl Copies {
     #[must_use]
     pub const fn new(desired: usize) -> Self {
-        Self { desired, seen: None, deadlines: BTreeMap::new() }
+        Self { desired, seen: None, due: None, deadlines: BTreeMap::new() }
     }
 }
 
 impl PureStep for Copies {
     fn decide(&mut self, state: &State, now: Now) -> Decision {
-        let hosts: Vec<_> = state.nodes.values().map(|node| (node.id, node.readiness, node.availability)).collect();
-        let has_down_host = hosts.iter().any(|(_, readiness, _)| *readiness == Readiness::Down);
-        let inputs = Some((state.images.clone(), hosts, state.reconciliation.clone()));
-        if (has_down_host || !self.deadlines.is_empty() || self.seen != inputs)
-            && state.controllers_support(PROTOCOL_0_2)
-        {
+        let is_seen = self.seen.as_ref().is_some_and(|(images, nodes, reconciliation)| {
+            *images == state.images && nodes.ptr_eq(&state.nodes) && *reconciliation == state.reconciliation
+        });
+        if !is_seen || self.due.is_some_and(|due| due <= now.monotonic) {
+            (self.seen, self.due) = (None, None);
+            if !state.controllers_support(PROTOCOL_0_2) {
+                return Decision::Wait(None);
+            }
             let deadline = |(copy, bytes): (_, u64)| {
                 let new = now.monotonic + COPY_TIMEOUT + Milliseconds::from_seconds(bytes / MIN_COPY_BYTES_PER_SECOND);
                 let deadline = self.deadlines.get(&copy).copied().unwrap_or(new);
@@ -58,9 +62,11 @@ impl PureStep for Copies {
             if !copies.is_empty() {
                 return Decision::Propose(Box::new(Command::PlaceCopies { copies }));
             }
-            self.seen = inputs;
+            self.seen = Some((state.images.clone(), state.nodes.clone(), state.reconciliation.clone()));
+            let has_down_host = state.nodes.values().any(|node| node.readiness == Readiness::Down);
+            self.due = (has_down_host || !self.deadlines.is_empty()).then(|| now.monotonic + COPY_CHECK_INTERVAL);
         }
-        Decision::Wait((has_down_host || !self.deadlines.is_empty()).then_some(COPY_CHECK_INTERVAL))
+        Decision::Wait(self.due.map(|due| due.since(now.monotonic)))
     }
 }
 

@@ -20,6 +20,7 @@ const PROBES: u64 = 3;
 const WITNESSES: usize = 2;
 /// The leader gets at most 500 heartbeats a second.
 const INTERVAL_PER_NODE: Milliseconds = Milliseconds(2);
+const BATCH_INTERVAL: Milliseconds = Milliseconds(200);
 
 /// What the size of the cluster adds to the configured interval of heartbeats, and to each timeout for them.
 ///
@@ -29,6 +30,16 @@ pub fn heartbeat_delay(state: &State, configured: Milliseconds) -> Milliseconds 
     // An earlier leader would not wait.
     let nodes = if state.controllers_support(PROTOCOL_0_4) { state.nodes.len() as u64 } else { 0 };
     Milliseconds((INTERVAL_PER_NODE.0 * nodes).saturating_sub(configured.0))
+}
+
+/// Shortens a node's delay, so that the heartbeats of a large cluster arrive in batches. A wake-up of the leader costs more than a
+/// heartbeat does. `now` is any clock of the leader.
+#[must_use]
+pub const fn batched(delay: Milliseconds, configured: Milliseconds, now: Timestamp) -> Milliseconds {
+    match delay.0.checked_sub((now.0 + configured.0 + delay.0) % BATCH_INTERVAL.0) {
+        Some(shortened) if delay.0 >= BATCH_INTERVAL.0 => Milliseconds(shortened),
+        _ => delay,
+    }
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -155,15 +166,19 @@ impl Liveness {
 
     fn tick(&mut self, nodes: impl IntoIterator<Item = Member>) -> Verdicts {
         self.tick += 1;
-        let (mut verdicts, mut members) = (Verdicts::default(), BTreeSet::new());
+        let (mut verdicts, mut members) = (Verdicts::default(), Vec::new());
         for node in nodes {
-            members.insert(node.id);
+            members.push(node.id);
             let should = self.readiness(node, &mut verdicts);
             if should != node.readiness {
                 verdicts.changes.insert(node.id, should);
             }
         }
-        self.signs.retain(|node, _| members.contains(node));
+        // Each member has an entry now.
+        if self.signs.len() > members.len() {
+            let members = BTreeSet::from_iter(members);
+            self.signs.retain(|node, _| members.contains(node));
+        }
         verdicts
     }
 
@@ -270,6 +285,16 @@ mod tests {
             !verdicts.changes.is_empty()
         };
         (1..10 * SLOW).find(is_down).unwrap()
+    }
+
+    #[test]
+    fn heartbeats_of_a_large_cluster_are_batched_and_never_late() {
+        let (configured, delay) = (Milliseconds(500), Milliseconds(1506));
+        let due: BTreeSet<u64> =
+            (0..1000).map(|now| now + configured.0 + batched(delay, configured, Timestamp(now)).0).collect();
+        assert_eq!(Vec::from_iter(due), [2000, 2200, 2400, 2600, 2800, 3000]);
+        assert!((0..1000).all(|now| batched(delay, configured, Timestamp(now)) <= delay));
+        assert_eq!(batched(Milliseconds(0), configured, Timestamp(77)), Milliseconds(0));
     }
 
     #[test]

@@ -26,9 +26,9 @@ use stack_agent::secrets::Files;
 use stack_agent::session::{CloneAddress, Session, SessionConfig};
 use stack_agent::usage::Usage;
 use stack_agent::{Builds, Host as _, HostNetworks, Loaded, Networks, Saver, Sharing};
+use stack_api::Client;
 pub use stack_api::error::full_text as chain;
 use stack_api::session::Life;
-use stack_api::{Client, Endpoint};
 use stack_build::Builder;
 use stack_controller::controller::Controller;
 use stack_controller::http::listener;
@@ -664,7 +664,7 @@ impl Daemon {
             controllers,
             connect: Arc::new(move |address: SocketAddr| {
                 let identity = connecting.identity().client_identity();
-                Client::new(Endpoint::Controllers(vec![connecting.dial(address)]), Some(&identity))
+                Client::for_session(connecting.dial(address), &identity)
             }),
             keep_controllers: Arc::new(move |controllers: &[SocketAddr]| {
                 let controllers = controllers.to_vec();

@@ -13,7 +13,7 @@ use tokio::sync::watch;
 
 use crate::reconcile::metrics::AgentMetrics;
 
-/// The controller answers a long poll within 30 s.
+/// The controller answers a long poll within 30 s, which a large cluster stretches.
 pub(super) const WATCH_TIMEOUT: Duration = Duration::from_secs(40);
 const MAX_REDIRECTS: u32 = 2;
 
@@ -32,6 +32,7 @@ struct Known {
     controllers: Vec<SocketAddr>,
     current: Option<Connection>,
     last_serial: u64,
+    heartbeat_delay: Duration,
 }
 
 pub(super) struct Leader {
@@ -44,12 +45,26 @@ pub(super) struct Leader {
 
 impl Leader {
     pub(super) fn new(controllers: Vec<SocketAddr>, connect: Connect, metrics: AgentMetrics) -> Self {
-        let known = Mutex::new(Known { controllers, current: None, last_serial: 0 });
+        let known = Mutex::new(Known { controllers, current: None, last_serial: 0, heartbeat_delay: Duration::ZERO });
         Self { connect, known, confirmed: watch::Sender::new(0), metrics }
     }
 
     pub(super) fn address(&self) -> Option<SocketAddr> {
         self.known.lock().current.as_ref().map(|current| current.address)
+    }
+
+    pub(super) fn set_heartbeat_delay(&self, delay: Duration) {
+        self.known.lock().heartbeat_delay = delay;
+    }
+
+    /// A new connection costs a busy leader more than a heartbeat does, and a large cluster has more time.
+    pub(super) fn heartbeat_timeout(&self) -> Duration {
+        super::HEARTBEAT_TIMEOUT + self.known.lock().heartbeat_delay / 2
+    }
+
+    /// An interval of an idle host, for the size of the cluster.
+    pub(super) fn stretched(&self, interval: Duration) -> Duration {
+        stack_api::session::stretched(interval, self.known.lock().heartbeat_delay)
     }
 
     /// One with connections of its own, which tries `first` first.
@@ -111,7 +126,7 @@ impl Leader {
             let serial = self.current()?.serial;
             tokio::select! {
                 biased;
-                response = self.call(route, query, body, WATCH_TIMEOUT) => return response,
+                response = self.call(route, query, body, self.stretched(WATCH_TIMEOUT)) => return response,
                 _ = confirmed.wait_for(|confirmed| *confirmed > serial) => {}
             }
         }

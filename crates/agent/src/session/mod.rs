@@ -357,8 +357,10 @@ impl Session {
         loop {
             interval.tick().await;
             let request = HeartbeatRequest { node: self.config.node, life: self.incarnation() };
-            let answer: Result<HeartbeatResponse, _> =
-                self.leader.call(routes::NODE_HEARTBEAT, None::<&()>, Some(&request), HEARTBEAT_TIMEOUT).await;
+            let answer: Result<HeartbeatResponse, _> = self
+                .leader
+                .call(routes::NODE_HEARTBEAT, None::<&()>, Some(&request), self.leader.heartbeat_timeout())
+                .await;
             let has_leader = answer.as_ref().is_ok_and(|response| !response.lacks_quorum);
             self.has_leader.send_if_modified(|before| std::mem::replace(before, has_leader) != has_leader);
             match answer {
@@ -371,6 +373,7 @@ impl Session {
                         interval.reset_after(every + delay);
                     }
                     self.note_heartbeat(every, delay);
+                    self.leader.set_heartbeat_delay(delay);
                     failures = 0;
                     backoff.reset();
                     self.keys.acknowledge(response.keys_in_force);
@@ -567,7 +570,9 @@ impl Session {
                     }
                 }
             }
-            if let Ok(Err(_closed)) = tokio::time::timeout(REPORT_INTERVAL, desired.changed()).await {
+            if let Ok(Err(_closed)) =
+                tokio::time::timeout(self.leader.stretched(REPORT_INTERVAL), desired.changed()).await
+            {
                 return;
             }
         }
@@ -605,7 +610,9 @@ impl Session {
             }
             // Resend the last report periodically. Otherwise a delayed older report, or a controller restored from a
             // backup, could leave stale state.
-            if let Ok(Err(_closed)) = tokio::time::timeout(REPORT_INTERVAL, reports.changed()).await {
+            if let Ok(Err(_closed)) =
+                tokio::time::timeout(self.leader.stretched(REPORT_INTERVAL), reports.changed()).await
+            {
                 return;
             }
         }

@@ -57,9 +57,10 @@ impl ControllerProcess {
         fields.skip(11).take(2).map(|ticks| TICK * ticks.parse().unwrap()).sum()
     }
 
-    pub fn resident_mebibytes(&self) -> u64 {
+    /// A field of `/proc/PID/status`.
+    pub fn mebibytes(&self, field: &str) -> u64 {
         let status = fs::read_to_string(format!("/proc/{}/status", self.child.id())).unwrap();
-        let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).unwrap();
+        let line = status.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':')).unwrap();
         line.split_whitespace().next().unwrap().parse::<u64>().unwrap() >> 10
     }
 }

@@ -6,7 +6,7 @@
 //! With the argument `serve` it measures nothing: it runs 1,000 services with 5,000 tasks for the benchmark of the console, prints an
 //! access token, and waits for the end of its input.
 // A benchmark prints to stdout and panics on the first error.
-#![allow(clippy::print_stdout, clippy::unwrap_used, clippy::expect_used)]
+#![allow(clippy::print_stdout, clippy::print_stderr, clippy::unwrap_used, clippy::expect_used)]
 
 mod agent;
 mod controller;
@@ -24,11 +24,12 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 use serde_json::{Value, json};
 use stack_api::token::AccessToken;
-use stack_api::{Client, Endpoint, routes};
+use stack_api::{Client, routes};
 use stack_controller::{FirstHost, bootstrap, join_cluster};
 use stack_identity::{JoinTarget, NodeIdentity};
 use stack_model::{Digest, NodeDescription};
 use stack_store::Tuning;
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::task::JoinHandle;
 
 use self::agent::Agent;
@@ -39,7 +40,8 @@ const SIZES: [u32; 3] = [100, 500, 1_000];
 const TASKS_PER_AGENT: usize = 10;
 const REPLICAS: usize = 20;
 const CLIENTS: usize = 8;
-const IDLE_TIME: Duration = Duration::from_secs(10);
+const SETTLE_TIME: Duration = Duration::from_secs(10);
+const IDLE_TIME: Duration = Duration::from_secs(30);
 const GRACE_PER_AGENT: Duration = Duration::from_millis(6);
 const TIMEOUT: Duration = Duration::from_secs(300);
 
@@ -48,6 +50,18 @@ struct Cluster {
     agents: Vec<(JoinHandle<()>, Arc<AtomicUsize>)>,
     admin: Client,
     token: AccessToken,
+    _silent: (TcpListener, TcpStream),
+}
+
+/// A port at which all loopback addresses drop connection attempts, because its backlog is full. With a reset, the leader would take
+/// a lost agent for a slow one.
+async fn silent_port() -> (u16, (TcpListener, TcpStream)) {
+    let socket = TcpSocket::new_v4().unwrap();
+    socket.bind_device(Some(b"lo")).unwrap();
+    socket.bind(([0, 0, 0, 0], 0).into()).unwrap();
+    let listener = socket.listen(0).unwrap();
+    let port = listener.local_addr().unwrap().port();
+    (port, (listener, TcpStream::connect(("127.0.0.1", port)).await.unwrap()))
 }
 
 fn description(hostname: String) -> NodeDescription {
@@ -99,27 +113,22 @@ impl Cluster {
             join(&directory, &controller_token, &addresses[..1], address, name).await;
             controllers.push(ControllerProcess::spawn(&directory, address, heartbeat, &token.digest()));
         }
+        let (port, silent) = silent_port().await;
         let start_agent = async |number: u32| {
             let name = format!("node{number}");
-            // Nothing connects to an agent here.
-            let address = SocketAddr::from((std::net::Ipv4Addr::from_bits(0x7F01_0000 + number), 9));
+            let address = SocketAddr::from((std::net::Ipv4Addr::from_bits(0x7F01_0000 + number), port));
             let identity = join(&root.join(&name), &worker_token, &addresses, address, name).await;
-            let client =
-                Client::new(Endpoint::Controllers(addresses.to_vec()), Some(&identity.client_identity())).unwrap();
             let running = Arc::new(AtomicUsize::new(0));
-            (
-                stack_spawn::spawn(Agent { node: identity.node, client, running: Arc::clone(&running) }.run(heartbeat)),
-                running,
-            )
+            let agent = Agent::new(identity.node, identity.client_identity(), addresses, Arc::clone(&running));
+            (stack_spawn::spawn(agent.run(heartbeat)), running)
         };
         let agents = futures::stream::iter(0..agents).map(start_agent).buffer_unordered(CLIENTS).collect().await;
         tokio::time::sleep(heartbeat * 2).await;
-        Self { controllers, agents, admin: Client::with_token(&token).unwrap(), token }
+        Self { controllers, agents, admin: Client::with_token(&token).unwrap(), token, _silent: silent }
     }
 
     async fn deploy(&self, name: String, replicas: usize) {
-        // With another pull policy, the leader asks each agent for its images.
-        let container = json!({"image": {"reference": name}, "pull_policy": "always"});
+        let container = json!({"image": {"reference": name}});
         let web = json!({"container": container, "mode": {"replicated": {"replicas": replicas}}});
         let request = json!({"spec": {"name": name, "services": {"web": web}}});
         let deadline = Instant::now() + TIMEOUT;
@@ -139,7 +148,7 @@ impl Cluster {
                 return started.elapsed();
             }
             assert!(started.elapsed() < TIMEOUT, "{running} of {tasks} tasks are running");
-            tokio::time::sleep(Duration::from_millis(2)).await;
+            tokio::time::sleep((started.elapsed() / 100).max(Duration::from_millis(2))).await;
         }
     }
 
@@ -151,20 +160,27 @@ impl Cluster {
 }
 
 async fn measure(agents: u32) {
-    let root = tempfile::tempdir().unwrap();
+    let (root, started) = (tempfile::tempdir().unwrap(), Instant::now());
     let mut cluster = Cluster::start(root.path(), agents, Tuning::default().node_heartbeat).await;
-    let (stacks, started) = (cluster.agents.len() * TASKS_PER_AGENT / REPLICAS, Instant::now());
+    let (stacks, joined) = (cluster.agents.len() * TASKS_PER_AGENT / REPLICAS, started.elapsed());
+    eprintln!("{agents} agents have joined after {joined:.1?}");
     futures::stream::iter(0..stacks)
         .for_each_concurrent(CLIENTS, |number| cluster.deploy(format!("app{number}"), REPLICAS))
         .await;
     let mut tasks = stacks * REPLICAS;
     let all = cluster.until_running(tasks, started).await;
+    let busy: Duration = cluster.controllers.iter().map(ControllerProcess::cpu_time).sum();
+    eprintln!("all tasks run after {all:.1?}");
 
-    tokio::time::sleep(IDLE_TIME).await;
+    tokio::time::sleep(SETTLE_TIME).await;
     let leader = &cluster.controllers[cluster.leader().await];
     let before = leader.cpu_time();
     tokio::time::sleep(IDLE_TIME).await;
-    let (cpu, memory) = (100.0 * (leader.cpu_time() - before).div_duration_f64(IDLE_TIME), leader.resident_mebibytes());
+    let cpu = 100.0 * (leader.cpu_time() - before).div_duration_f64(IDLE_TIME);
+    let (memory, peak) = (leader.mebibytes("VmRSS"), leader.mebibytes("VmHWM"));
+    let followers = cluster.controllers.iter().filter(|controller| controller.tokens().is_none());
+    let follower = followers.map(|follower| follower.mebibytes("VmHWM")).max().unwrap();
+    eprintln!("the idle leader has {cpu:.1} % and {memory} MiB");
 
     let mut one_more = async |cluster: &Cluster| {
         let started = Instant::now();
@@ -181,14 +197,18 @@ async fn measure(agents: u32) {
     cluster.controllers.remove(cluster.leader().await);
     let (failover, tasks) = one_more(&cluster).await;
 
+    eprintln!("a new leader works after {failover:.1?}");
+
     // A new leader declares no node down at first.
-    tokio::time::sleep(IDLE_TIME.max(GRACE_PER_AGENT * agents)).await;
+    tokio::time::sleep(SETTLE_TIME.max(GRACE_PER_AGENT * agents)).await;
     let (lost, started) = (cluster.agents.len() / 10, Instant::now());
     cluster.agents.drain(..lost).for_each(|(agent, _)| agent.abort());
     let healed = cluster.until_running(tasks, started).await;
     cluster.agents.iter().for_each(|(agent, _)| agent.abort());
     let latency = latencies[latencies.len() / 2];
-    println!("| {agents} | {all:.1?} | {cpu:.0} % | {memory} MiB | {latency:.0?} | {failover:.1?} | {healed:.1?} |");
+    println!(
+        "| {agents} | {joined:.1?} | {all:.1?} | {busy:.1?} | {cpu:.1} % | {memory} MiB ({peak}) | {follower} MiB | {latency:.0?} | {failover:.1?} | {healed:.1?} |"
+    );
 }
 
 async fn serve() {
@@ -215,7 +235,8 @@ async fn main() {
     }
     let sizes: Vec<u32> = arguments.iter().map(|size| size.parse().expect("a number of agents")).collect();
     println!(
-        "| agents | all tasks run | idle leader: CPU | memory | one more service runs | the same, leader killed | a tenth lost: all run again |"
+        "| agents | joined | all tasks run | CPU time of the controllers | idle leader: CPU | memory (peak) | peak of a follower | \
+         one more service runs | the same, leader killed | a tenth lost: all run again |"
     );
     for agents in if sizes.is_empty() { SIZES.to_vec() } else { sizes } {
         measure(agents).await;

@@ -171,6 +171,12 @@ impl Control {
         stack_leader::liveness::heartbeat_delay(&store.state(), store.tuning().node_heartbeat.into())
     }
 
+    /// The delay of a node's next heartbeat.
+    pub(crate) fn next_heartbeat_delay(&self) -> Milliseconds {
+        let now = stack_model::Timestamp(0) + Milliseconds::from(self.inner.started.elapsed());
+        stack_leader::liveness::batched(self.heartbeat_delay(), self.inner.store.tuning().node_heartbeat.into(), now)
+    }
+
     /// Records a host's claim to a node. Returns the address of a recently rejected clone, if any.
     ///
     /// # Errors

@@ -76,6 +76,11 @@ pub(super) async fn respond(State(old): State<Old>, request: Request, next: Next
     if !is_read || !is_operator || !request.headers().contains_key(OLD_STATE_HEADER) {
         return next.run(request).await;
     }
+    // Boxed, so that other requests do not allocate the room for it.
+    Box::pin(read(old, request, next)).await
+}
+
+async fn read(old: Old, request: Request, next: Next) -> Response {
     let (request, missing) = match old.missing().await {
         Some(missing) => (anew(request), Some(missing)),
         None => {

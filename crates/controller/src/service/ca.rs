@@ -57,7 +57,11 @@ pub async fn rotate(context: &Context) -> Result<CaView, Failure> {
 }
 
 /// The long poll of a node. It also records the node's certificate, which tells the progress of a rotation.
-pub async fn document(context: &Context, request: AccessRequest) -> Result<AccessResponse, Failure> {
+pub async fn document(
+    context: &Context,
+    deadline: super::Deadline,
+    request: AccessRequest,
+) -> Result<AccessResponse, Failure> {
     only_the_leader(context)?;
     let (state, node) = (context.read().await?, request.node);
     if let Some(presented) = context.certificate().filter(|_| state.controllers_support(PROTOCOL_0_3)) {
@@ -68,12 +72,15 @@ pub async fn document(context: &Context, request: AccessRequest) -> Result<Acces
                 .await?;
         }
     }
+    drop(state);
     // An earlier release as the next leader would send no updates, and the document would become stale.
     let has_changed = |state: &State| {
         (request.generation != Some(state.access.generation) || !state.controllers.keys().eq(&request.controllers))
             && state.controllers_support(PROTOCOL_0_3)
     };
     Ok(AccessResponse {
-        document: long_poll(context, (node, Scope::Cluster), has_changed).await?.map(|state| access::document(&state)),
+        document: long_poll(context, (node, Scope::Cluster), deadline, has_changed)
+            .await?
+            .map(|state| access::document(&state)),
     })
 }

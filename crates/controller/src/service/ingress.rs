@@ -20,7 +20,7 @@ use stack_planner::ingress::certificates::{Issuer, schedule};
 use stack_planner::ingress::{self, AcmeAccount, IngressChange};
 use stack_planner::{Command, State};
 
-use super::session::{LONG_POLL_TIMEOUT, long_poll, only_the_leader};
+use super::session::{long_poll, long_poll_timeout, only_the_leader};
 use super::{Context, Failure, admission};
 use crate::control::proxies;
 use crate::control::wakeups::Scope;
@@ -217,16 +217,17 @@ pub async fn access_log(context: &Context, query: AccessLogQuery) -> Result<Acce
 /// The long poll of a node.
 pub async fn document(
     context: &Context,
+    deadline: super::Deadline,
     IngressRequest { node, known }: IngressRequest,
 ) -> Result<IngressResponse, Failure> {
     only_the_leader(context)?;
     context.store.read_barrier().await?;
-    let state = long_poll(context, (node, Scope::Cluster), |state| {
+    let state = long_poll(context, (node, Scope::Cluster), deadline, |state| {
         state.ingress.generation != known && !state.is_pending(node)
     })
     .await?;
     // An expiry changes no generation. The host needs the substitute before its next poll has ended.
-    let horizon = context.store.time() + stack_model::Milliseconds::from(LONG_POLL_TIMEOUT * 3 / 2);
+    let horizon = context.store.time() + stack_model::Milliseconds::from(long_poll_timeout(context) * 3 / 2);
     let state = state.or_else(|| {
         let state = context.store.state();
         let is_due = !state.is_pending(node) && substitutes::has_expired_certificate(&state, horizon, x509::inspect);

@@ -237,8 +237,9 @@ impl Context {
         Ok(self.store.check(command)?)
     }
 
-    async fn propose(&self, command: Command) -> Result<Applied, Failure> {
-        self.propose_with_origin(command, None).await
+    /// Boxed, because each long poll that may propose would keep the room for it.
+    fn propose(&self, command: Command) -> futures::future::BoxFuture<'_, Result<Applied, Failure>> {
+        Box::pin(self.propose_with_origin(command, None))
     }
 
     async fn propose_with_origin(&self, command: Command, origin: Option<&Origin>) -> Result<Applied, Failure> {
@@ -263,8 +264,8 @@ impl Context {
 /// it, and needs no right for it.
 async fn record(store: &Store, command: &Command, by: Option<&str>) -> Result<Applied, Failure> {
     Ok(match by {
-        Some(_) => store.propose_for(command, "", by, None).await?,
-        None => store.propose(command).await?,
+        Some(_) => Box::pin(store.propose_for(command, "", by, None)).await?,
+        None => Box::pin(store.propose(command)).await?,
     })
 }
 

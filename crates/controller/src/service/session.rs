@@ -8,6 +8,7 @@ use std::time::Duration;
 use stack_api::session::{
     AllNetworksQuery, AssignmentQuery, AssignmentResponse, GuestsRequest, GuestsResponse, HeartbeatRequest,
     HeartbeatResponse, Life, NetworksNews, NetworksRequest, NetworksResponse, RegisterRequest, RegisterResponse,
+    stretched,
 };
 use stack_api::views::{NetworkView, Written};
 use stack_api::{ErrorBody, ErrorCode};
@@ -22,11 +23,17 @@ use stack_planner::{
     is_acknowledgement_awaited,
 };
 
-use super::{Context, Failure, roles, views, written};
+use super::{Context, Deadline, Failure, roles, views, written};
 use crate::control::wakeups::Scope;
 
-/// A long poll without a change returns after this time.
-pub(super) const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(30);
+/// In a small cluster, a long poll without a change returns after this time.
+const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a large cluster collects changes of the members of a host's networks.
+const MAX_DOCUMENT_HOLD: Duration = Duration::from_millis(500);
+
+pub(super) fn long_poll_timeout(context: &Context) -> Duration {
+    stretched(LONG_POLL_TIMEOUT, context.control.heartbeat_delay().to_duration())
+}
 
 /// Whether a host was a controller before the cluster was recovered or restored without it.
 pub(super) fn is_left_behind(state: &State, node: NodeId) -> bool {
@@ -66,16 +73,20 @@ pub(super) fn only_the_leader(context: &Context) -> Result<(), Failure> {
     }
 }
 
-/// Waits for a state change that affects a node. Returns `None` on timeout.
+/// Waits for a state change that affects a node. Returns `None` on timeout. The caller must hold no state meanwhile: each node would
+/// keep another version of it in memory.
 ///
 /// # Errors
 /// Fails if the node was removed, or this controller is no longer the leader.
 pub(super) async fn long_poll(
     context: &Context,
     (node, scope): (NodeId, Scope),
+    Deadline(of_caller): Deadline,
     has_changed: impl Fn(&State) -> bool,
 ) -> Result<Option<Arc<State>>, Failure> {
-    let deadline = tokio::time::Instant::now() + LONG_POLL_TIMEOUT;
+    let now = tokio::time::Instant::now();
+    // A node waits longer only once a heartbeat has told it the size of the cluster.
+    let deadline = of_caller.unwrap_or(now + LONG_POLL_TIMEOUT).min(now + long_poll_timeout(context));
     loop {
         // Subscribe first, so that no change is missed between the check and the wait.
         let mut wakeup = context.control.wakeups().subscribe(node, scope);
@@ -139,14 +150,18 @@ pub async fn heartbeat(context: &Context, body: HeartbeatRequest) -> Result<Hear
         seat: supports(PROTOCOL_0_2).then(|| roles::seat(&state, body.node)),
         // An error would send the node to the lost controllers, and its heartbeats would pause for their timeouts.
         lacks_quorum: supports(PROTOCOL_0_4) && !context.store.is_in_touch(),
-        delay_milliseconds: if supports(PROTOCOL_0_4) { context.control.heartbeat_delay().0 } else { 0 },
+        delay_milliseconds: if supports(PROTOCOL_0_4) { context.control.next_heartbeat_delay().0 } else { 0 },
         controllers: views::controller_addresses(&state),
         keys_in_force: acknowledged_announcement(&state, body.node),
         twin: clone_address,
     })
 }
 
-pub async fn assignment(context: &Context, query: AssignmentQuery) -> Result<AssignmentResponse, Failure> {
+pub async fn assignment(
+    context: &Context,
+    deadline: Deadline,
+    query: AssignmentQuery,
+) -> Result<AssignmentResponse, Failure> {
     only_the_leader(context)?;
     // On arrival, because the node may have gone down by the end of the barrier.
     context.control.heard(query.node);
@@ -156,7 +171,7 @@ pub async fn assignment(context: &Context, query: AssignmentQuery) -> Result<Ass
         let generation = state.generations.get(&query.node).copied().unwrap_or(0);
         if state.is_pending(query.node) { is_reporting(state, query.node) } else { generation > query.after }
     };
-    let Some(state) = long_poll(context, (query.node, Scope::Node), has_changed).await? else {
+    let Some(state) = long_poll(context, (query.node, Scope::Node), deadline, has_changed).await? else {
         return Ok(AssignmentResponse { assignment: None, reconcile: false });
     };
     let reconcile = state.is_pending(query.node);
@@ -196,7 +211,11 @@ fn network_generations(state: &State, node: NodeId) -> BTreeMap<String, u64> {
     networks_of(state, node).map(|(name, network)| (name.clone(), network.generation)).collect()
 }
 
-pub async fn networks(context: &Context, body: NetworksRequest) -> Result<NetworksResponse, Failure> {
+pub async fn networks(
+    context: &Context,
+    deadline: Deadline,
+    body: NetworksRequest,
+) -> Result<NetworksResponse, Failure> {
     only_the_leader(context)?;
     context.control.heard(body.node);
     context.store.read_barrier().await?;
@@ -208,9 +227,15 @@ pub async fn networks(context: &Context, body: NetworksRequest) -> Result<Networ
         let present = networks_of(state, body.node).map(|(name, network)| (name, &network.generation));
         !present.eq(&body.known) && !state.is_pending(body.node)
     };
-    let Some(state) = long_poll(context, (body.node, Scope::Node), has_changed).await? else {
+    let Some(mut state) = long_poll(context, (body.node, Scope::Node), deadline, has_changed).await? else {
         return Ok(NetworksResponse { news: None });
     };
+    // Each task that becomes ready changes a document for all hosts of its network. No task waits for that as for a new network.
+    let hold = (context.control.heartbeat_delay().to_duration() / 10).min(MAX_DOCUMENT_HOLD);
+    if !hold.is_zero() && networks_of(&state, body.node).map(|(name, _)| name).eq(body.known.keys()) {
+        tokio::time::sleep(hold).await;
+        state = Some(context.store.state()).filter(|newer| has_changed(newer)).unwrap_or(state);
+    }
     let networks = network_generations(&state, body.node);
     let documents = networks
         .iter()

@@ -89,7 +89,11 @@ pub async fn respond(context: &Context, request: ImagesRequest) -> Result<Images
     })
 }
 
-pub async fn copies(context: &Context, request: CopiesRequest) -> Result<CopiesResponse, Failure> {
+pub async fn copies(
+    context: &Context,
+    deadline: super::Deadline,
+    request: CopiesRequest,
+) -> Result<CopiesResponse, Failure> {
     only_the_leader(context)?;
     context.store.read_barrier().await?;
     let node = request.node;
@@ -98,8 +102,9 @@ pub async fn copies(context: &Context, request: CopiesRequest) -> Result<CopiesR
         let command = Command::ReportCopies { node, present: request.present.clone() };
         context.propose(command).await?;
     }
+    drop(state);
     let Some(state) =
-        long_poll(context, (node, Scope::Cluster), |state| state.images.generation != request.known).await?
+        long_poll(context, (node, Scope::Cluster), deadline, |state| state.images.generation != request.known).await?
     else {
         return Ok(CopiesResponse { news: None });
     };

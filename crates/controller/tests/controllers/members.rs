@@ -402,6 +402,16 @@ async fn assigned(worker: &Worker, host: &Host, after: u64) -> stack_model::Assi
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_long_poll_ends_before_its_caller_gives_up() {
+    let host = Host::first(tuning()).await;
+    let worker = Worker::join("one", &host).await;
+    let (query, timeout) = (AssignmentQuery { node: worker.identity.node, after: u64::MAX }, Duration::from_secs(8));
+    let client = worker.client(&host);
+    let response = client.call::<_, (), AssignmentResponse>(routes::NODE_ASSIGNMENT, &[], Some(&query), None, timeout);
+    assert!(response.await.unwrap().assignment.is_none());
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn tasks_go_to_live_nodes_and_leave_silent_ones() {
     let host = Host::first(tuning()).await;
     let (one, two) = (Worker::join("one", &host).await, Worker::join("two", &host).await);
