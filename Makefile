@@ -17,7 +17,7 @@ BENCH_PACKAGES := dnsmasq-base iptables runc
 CLIENTS_PATH := $(CURDIR)/target/clients/bin:$$PATH
 # `make bench-builds RUNS=9 OPTIONS=--debian`. `stack-bench SUITE --help` lists the options.
 BENCH = $(SUDO) "$(TARGET)/release/stack-bench" --programs "$(or $(STACK_PROGRAMS),target/release)" $(if $(RUNS),--runs $(RUNS))
-BENCH_SUITES := $(addprefix bench-,containers phases services writes failover images builds swarm volumes ingress console idle)
+BENCH_SUITES := $(addprefix bench-,containers phases services writes failover images builds edits swarm volumes ingress console idle)
 
 .PHONY: all build static install dist test-release demo-programs demo console console-bundle check test test-full differential soak bench bench-tool services-image benchmarks $(BENCH_SUITES) bench-hosts bench-quick bench-networks bench-access bench-scale profile fix lint preflight packages test-packages
 

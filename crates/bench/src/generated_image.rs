@@ -104,6 +104,9 @@ pub fn write(directory: &Path, &Shape { layers, files, megabytes }: &Shape) -> R
         let compressed = HashingWriter::new(io::BufWriter::new(File::create(directory.join(&name))?));
         let gzip = flate2::write::GzEncoder::new(compressed, flate2::Compression::default());
         let mut archive = tar::Builder::new(HashingWriter::new(gzip));
+        if layer == 1 {
+            archive.append_file("busybox", &mut File::open(stack_testenv::busybox())?)?;
+        }
         for (file, size) in sizes.iter().enumerate() {
             let mut header = tar::Header::new_gnu();
             header.set_size(*size);

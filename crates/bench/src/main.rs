@@ -1,11 +1,12 @@
 //! Measures the real programs beside their peers, and prints one report.
 //!
-//! It links no crate of the product, so it also measures the programs of another commit. Each suite runs in a sandbox, whose end removes
+//! It links no crate of the product but `netlink`, so it also measures the programs of another commit. Each suite runs in a sandbox, whose end removes
 //! its daemons, mounts and interfaces.
 #![expect(clippy::print_stdout, clippy::print_stderr, reason = "the report is the purpose of this program")]
 
 mod cluster;
 mod daemon;
+mod floor;
 mod generated_image;
 mod http;
 mod process;

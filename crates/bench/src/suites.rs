@@ -4,6 +4,7 @@ mod builds;
 mod console;
 mod containers;
 mod debian;
+mod edits;
 mod failover;
 mod images;
 mod ingress;
@@ -35,6 +36,8 @@ pub enum Suite {
     Images(images::Options),
     /// Image builds, beside Docker.
     Builds(builds::Options),
+    /// From an edited source file until it is served, beside Compose.
+    Edits,
     /// Listings of the Swarm API with many services, beside Swarm.
     Swarm(swarm::Options),
     /// Moves, backups and standby copies, beside rsync, and synchronous volumes beside PostgreSQL's replication.
@@ -62,6 +65,7 @@ impl Suite {
             Self::Failover => failover::run(workspace, report),
             Self::Images(options) => images::run(workspace, options, report),
             Self::Builds(options) => builds::run(workspace, options, report),
+            Self::Edits => edits::run(workspace, report),
             Self::Swarm(options) => swarm::run(workspace, options, report),
             Self::Volumes(options) => volumes::run(workspace, options, report),
             Self::Ingress(options) => ingress::run(workspace, options, report),

@@ -23,9 +23,12 @@ fn the_phases_of_a_start_are_read_from_the_log() {
 
 #[test]
 fn suites_without_peers_have_all_rows() {
-    for (suite, count) in
-        [("containers --quick", 17), ("builds --quick", 2), ("images --megabytes=8 --files=80 --hosts=2", 5)]
-    {
+    for (suite, count) in [
+        ("containers --quick", 19),
+        ("builds --quick", 2),
+        ("edits", 2),
+        ("images --megabytes=8 --files=80 --hosts=2", 6),
+    ] {
         assert_eq!(rows(suite).len(), count, "{suite}");
     }
 }

@@ -10,8 +10,9 @@ use nix::unistd::Pid;
 use serde_json::json;
 
 use crate::daemon::{Daemon, Network};
+use crate::floor::Floor;
 use crate::http::Connection;
-use crate::process::{Run, concurrently, mebibytes, wait_for, wait_until};
+use crate::process::{Run, concurrently, cpu_seconds, mebibytes, wait_for, wait_until};
 use crate::report::{Report, STACK, Unit, timed};
 use crate::workspace::{IDLE, IMAGE, Workspace};
 
@@ -21,7 +22,7 @@ const SAMPLES_PER_ROUND: usize = 3;
 
 #[derive(clap::Args)]
 pub struct Options {
-    /// Leaves out the 50 containers at once.
+    /// Leaves out the 50 containers at once, and measures the idle load for only a second.
     #[arg(long)]
     quick: bool,
 }
@@ -30,7 +31,13 @@ pub fn run(workspace: &Workspace, options: &Options, report: &mut Report) -> Res
     let daemons = Daemon::swarms(workspace, report)?;
     sleep(Duration::from_secs(5));
     daemons.iter().try_for_each(|daemon| footprint(daemon, report))?;
+    let mut floor = Floor::new(workspace)?;
     for _ in workspace.rounds() {
+        idle_load(&daemons, Duration::from_secs(if options.quick { 1 } else { 20 }), report)?;
+        for _ in 0..SAMPLES_PER_ROUND {
+            sleep(SETTLE);
+            report.time("create, start, wait and remove, network bridge", "floor", || floor.run())?;
+        }
         for daemon in std::iter::repeat_n(&daemons, SAMPLES_PER_ROUND).flatten() {
             for network in ["bridge", "none"] {
                 by_client(daemon, network, report)?;
@@ -76,6 +83,18 @@ fn footprint(Daemon { name, pids, .. }: &Daemon<'_>, report: &mut Report) -> Res
     }
     let bytes = pids.iter().map(|pid| Ok(fs::metadata(format!("/proc/{pid}/exe"))?.len())).sum::<Result<u64>>()?;
     report.record("daemon on disk", name, Unit::Megabytes, bytes as f64 / 1e6);
+    Ok(())
+}
+
+fn idle_load(daemons: &[Daemon<'_>], time: Duration, report: &mut Report) -> Result<()> {
+    let used = || daemons.iter().map(|daemon| cpu_seconds(&daemon.pids)).collect::<Result<Vec<_>>>();
+    sleep(time / 10);
+    let before = used()?;
+    sleep(time);
+    for (daemon, (before, after)) in daemons.iter().zip(before.into_iter().zip(used()?)) {
+        let percent = 100.0 * (after - before) / time.as_secs_f64();
+        report.record("idle daemon with a controller", &daemon.name, Unit::PercentOfCore, percent);
+    }
     Ok(())
 }
 
@@ -125,6 +144,11 @@ fn by_api(daemon: &Daemon<'_>, network: &str, report: &mut Report) -> Result<()>
     report.time("stop of a container that handles the signal", name, || {
         api.call(&format!("POST /containers/{id}/stop?t=10"))
     })?;
+    report.time("removal right after the stop", name, || remove(api, &id))?;
+    let id = create(api, network, &["true"])?;
+    start(api, &id)?;
+    api.call(&format!("POST /containers/{id}/wait"))?;
+    sleep(SETTLE);
     report.time("removal of an ended container", name, || remove(api, &id))
 }
 

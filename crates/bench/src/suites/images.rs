@@ -10,7 +10,7 @@ use crate::cluster::{Cluster, idle_services};
 use crate::daemon::{DOCKER, Daemon, Network};
 use crate::generated_image::{self, Shape};
 use crate::process::{Background, Run, concurrently, mebibytes};
-use crate::report::{Report, STACK, Unit};
+use crate::report::{Report, STACK, Unit, timed};
 use crate::workspace::Workspace;
 
 const SOURCE: u16 = 5000;
@@ -88,18 +88,20 @@ fn pull(name: &str) -> String {
     format!("POST /images/create?fromImage=127.0.0.1:{SOURCE}/{name}&tag=1")
 }
 
-fn measure(daemon: &Daemon<'_>, work: &str, request: &str, report: &mut Report) -> Result<()> {
+/// Returns its milliseconds.
+fn measure(daemon: &Daemon<'_>, work: &str, request: &str, report: &mut Report) -> Result<f64> {
     nix::unistd::sync();
     // Resets `VmHWM`.
     daemon.pids.iter().try_for_each(|pid| fs::write(format!("/proc/{pid}/clear_refs"), "5"))?;
-    report.time(work, &daemon.name, || transfer(daemon, request))?;
+    let ((), milliseconds) = timed(|| transfer(daemon, request))?;
+    report.record(work, &daemon.name, Unit::Milliseconds, milliseconds);
     report.record(
         &format!("{work}, peak memory of the daemon"),
         &daemon.name,
         Unit::Mebibytes,
         mebibytes(&daemon.pids, "status", "VmHWM")?,
     );
-    Ok(())
+    Ok(milliseconds)
 }
 
 fn one_host(workspace: &Workspace, report: &mut Report) -> Result<()> {
@@ -112,7 +114,9 @@ fn one_host(workspace: &Workspace, report: &mut Report) -> Result<()> {
     let [source, target] = [SOURCE, TARGET].map(|port| format!("127.0.0.1:{port}/large"));
     for _ in workspace.rounds() {
         for daemon in &daemons {
-            measure(daemon, "pull", &pull("large"), report)?;
+            let pulled = measure(daemon, "pull", &pull("large"), report)?;
+            let (_, ran) = timed(|| daemon.docker(&format!("run --rm --network none {source}:1 /busybox true")).run())?;
+            report.record("pull and run", &daemon.name, Unit::Milliseconds, pulled + ran);
             let _target = registry(workspace, TARGET)?;
             daemon.docker(&format!("tag {source}:1 {target}:1")).run()?;
             measure(daemon, "push to an empty registry", &format!("POST /images/{target}/push?tag=1"), report)?;
@@ -127,7 +131,7 @@ fn one_host(workspace: &Workspace, report: &mut Report) -> Result<()> {
 fn many_hosts(workspace: &Workspace, work: &str, hosts: usize, report: &mut Report) -> Result<()> {
     let flags = format!("--nodes {hosts} --controllers 1 --insecure-registry gateway:{SOURCE}");
     let cluster = Cluster::up(workspace, &workspace.programs, "many", &flags)?;
-    // The image has no program, so a global service mounts it.
+    // The image has no shell, so a global service mounts it.
     let mut file = idle_services(1, &json!({"mode": "global"}));
     file["services"]["s1"]["volumes"] =
         json!([{"type": "image", "source": format!("{}:{SOURCE}/small:1", cluster.gateway()), "target": "/data"}]);
