@@ -219,6 +219,13 @@ fn a_worker_notices_a_new_public_address_that_none_of_its_links_shows() {
 #[test]
 fn a_host_behind_nat_survives_a_stall_and_the_loss_of_its_connections() {
     let cluster = failover_cluster(2, 1, &[]);
+    let set_ports = |range: &str| {
+        on_host(&cluster, "node2", &["sh", "-c", &format!("echo {range} >/proc/sys/net/ipv4/ip_local_port_range")])
+            .unwrap()
+    };
+    // Before the filter: the leader knows of no NAT yet, so only resets show it that the host lives during a restart.
+    set_ports("40000 40999");
+    cluster.dev(&["restart", "node2", "--daemon"]);
     deploy(&cluster);
     filter(&cluster, "node2", "input", "tcp dport 4600 drop");
     let stopped = daemon(&cluster, "node2");
@@ -228,12 +235,6 @@ fn a_host_behind_nat_survives_a_stall_and_the_loss_of_its_connections() {
     wait_for_status(&cluster, "no problems");
 
     // As after a change of the public address, the packets of all earlier connections vanish.
-    let set_ports = |range: &str| {
-        on_host(&cluster, "node2", &["sh", "-c", &format!("echo {range} >/proc/sys/net/ipv4/ip_local_port_range")])
-            .unwrap()
-    };
-    set_ports("40000 40999");
-    cluster.dev(&["restart", "node2", "--daemon"]);
     cluster.stack_ok(&["restart", "shop/idle"]);
     set_ports("50000 50999");
     filter(
