@@ -116,6 +116,12 @@ mod tests {
     }
 
     #[test]
+    fn a_client_makes_no_key_share_for_a_nist_curve() {
+        let groups: Vec<NamedGroup> = crate::provider().kx_groups.iter().map(|group| group.name()).collect();
+        assert_eq!(groups[..2], [NamedGroup::X25519MLKEM768, NamedGroup::X25519]);
+    }
+
+    #[test]
     fn openssl_agrees_on_the_secret_and_may_choose_another_group() {
         stack_testenv::require_tool("node");
         let own = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();

@@ -15,7 +15,8 @@ use rustls::pki_types::{
 };
 use rustls::server::ParsedCertificate;
 use rustls::{
-    CertificateError, ClientConfig, ConfigBuilder, DigitallySignedStruct, Error, RootCertStore, SignatureScheme,
+    CertificateError, ClientConfig, ConfigBuilder, DigitallySignedStruct, Error, NamedGroup, RootCertStore,
+    SignatureScheme,
 };
 
 /// The cryptography of all TLS connections.
@@ -26,6 +27,8 @@ use rustls::{
 )]
 pub fn provider() -> Arc<CryptoProvider> {
     let mut provider = rustls::crypto::ring::default_provider();
+    // A client makes a key share for the first classical group, too. One for P-384 would be a third of its handshake.
+    provider.kx_groups.sort_by_key(|group| group.name() != NamedGroup::X25519);
     provider.kx_groups.insert(0, &hybrid::X25519MlKem768);
     Arc::new(provider)
 }
