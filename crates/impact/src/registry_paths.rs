@@ -38,8 +38,7 @@ pub fn own_path<'a>(state: &State, name: &'a str) -> Option<&'a str> {
         let address = node.address.ip().to_string();
         let mut names =
             [&node.name, &node.description.hostname, &address].into_iter().chain(&node.description.registry_names);
-        node.description.registry == Some(port)
-            && (["localhost", "127.0.0.1"].contains(&host) || names.any(|name| name.eq_ignore_ascii_case(host)))
+        ["localhost", "127.0.0.1"].contains(&host) || names.any(|name| name.eq_ignore_ascii_case(host))
     };
-    state.nodes.values().any(is_own).then_some(path)
+    state.nodes.values().filter(|node| node.description.registry == Some(port)).any(is_own).then_some(path)
 }

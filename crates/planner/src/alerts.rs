@@ -111,6 +111,10 @@ impl Observations {
     pub(crate) fn impaired(&self) -> impl Iterator<Item = NodeId> {
         self.low_memory.iter().chain(self.blocking_chains.keys()).chain(self.suspects.keys()).copied()
     }
+
+    pub(crate) fn is_impaired(&self, node: NodeId) -> bool {
+        self.low_memory.contains(&node) || self.blocking_chains.contains_key(&node) || self.suspects.contains_key(&node)
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

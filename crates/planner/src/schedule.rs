@@ -176,6 +176,8 @@ pub(crate) struct TaskRequest<'a> {
     pub(crate) resumes: bool,
     /// The slot can run nowhere else, and has no working task to lose.
     pub(crate) tolerates_full_disk: bool,
+    /// Leaves out the [impaired](crate::alerts::Observations::impaired) nodes.
+    pub(crate) avoids_impaired: bool,
 }
 
 impl<'a> TaskRequest<'a> {
@@ -188,6 +190,7 @@ impl<'a> TaskRequest<'a> {
             instead_of,
             resumes: false,
             tolerates_full_disk: false,
+            avoids_impaired: false,
         }
     }
 }
@@ -208,6 +211,9 @@ pub(crate) fn rejection(state: &State, node: &Node, load: &Load, desired: TaskRe
     let TaskRequest { service, task, .. } = desired;
     if node.readiness == Readiness::Down {
         return Some(Unschedulable::Down);
+    }
+    if desired.avoids_impaired && state.alerts.observations.is_impaired(node.id) {
+        return Some(Unschedulable::RejectedIt);
     }
     if state.is_pending(node.id) {
         return Some(Unschedulable::Pending);

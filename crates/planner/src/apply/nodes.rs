@@ -25,7 +25,7 @@ pub(super) fn add_node(
         return Err(Rejected::RoleMismatch { node: id });
     }
     let is_rebuilt = |old: &&Node| {
-        old.id != id && old.name == description.hostname && old.address.ip() == address.ip() && state.is_pending(old.id)
+        old.id != id && old.address.ip() == address.ip() && old.name == description.hostname && state.is_pending(old.id)
     };
     let predecessor = state.nodes.values().find(is_rebuilt).filter(|_| !state.nodes.contains_key(&id)).cloned();
     if let Some(old) = &predecessor {
@@ -47,9 +47,10 @@ pub(super) fn add_node(
         // The node may have joined after the backup was taken.
         reconciliation.pending.insert(id);
     }
-    let taken: BTreeSet<&str> =
-        state.nodes.values().filter(|node| node.id != id).map(|node| node.name.as_str()).collect();
     let desired = if description.hostname.is_empty() { "node" } else { description.hostname.as_str() };
+    let others = state.nodes.values().filter(|node| node.id != id);
+    let taken: BTreeSet<&str> =
+        others.map(|node| node.name.as_str()).filter(|name| name.starts_with(desired)).collect();
     let name = std::iter::once(desired.to_owned())
         .chain((2u64..).map(|number| format!("{desired}-{number}")))
         .find(|name| !taken.contains(name.as_str()))

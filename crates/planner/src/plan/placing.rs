@@ -138,14 +138,17 @@ impl<'a> Placing<'a, '_, '_> {
         for nodes in [&mut excluded, &mut tight] {
             nodes.extend(external.iter().flat_map(|(_, lacking)| lacking));
         }
-        let mut unwanted = [&avoid[..], &tight].concat();
-        let mut choice = self.scheduler.choose(state, desired, Hints { only: None, avoid: &unwanted, home });
-        let impaired: Vec<NodeId> = state.alerts.observations.impaired().collect();
+        let (unwanted, observations) = ([&avoid[..], &tight].concat(), &state.alerts.observations);
+        let mut choose = |avoids_impaired| {
+            let hints = Hints { only: None, avoid: &unwanted, home };
+            self.scheduler.choose(state, TaskRequest { avoids_impaired, ..desired }, hints)
+        };
+        let is_own = |node: &NodeId| [home, copy].contains(&Some(*node));
+        let has_impaired_home = [home, copy].into_iter().flatten().any(|node| observations.is_impaired(node));
         // Only a preference: on a single host, the update may be what frees the memory.
-        if choice.as_ref().is_ok_and(|node| impaired.contains(node) && ![home, copy].contains(&Some(*node))) {
-            unwanted.extend(impaired);
-            choice = self.scheduler.choose(state, desired, Hints { only: None, avoid: &unwanted, home }).or(choice);
-        }
+        let avoids = observations.impaired().next().is_some()
+            && !(has_impaired_home && choose(false).as_ref().is_ok_and(is_own));
+        let mut choice = choose(avoids).or_else(|reason| if avoids { choose(false) } else { Err(reason) });
         for avoid in [&tight, &excluded].into_iter().filter(|_| !(avoid.is_empty() && tight.is_empty())) {
             choice = choice.or_else(|_| self.scheduler.choose(state, desired, Hints { only: None, avoid, home }));
         }

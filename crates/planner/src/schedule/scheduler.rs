@@ -29,8 +29,8 @@ pub(crate) struct Scheduler {
     planned: BTreeMap<ServiceKey, BTreeMap<Slot, NodeId>>,
     /// This plan begins a move of volumes. Its revision identifies that move, so it cannot begin another.
     pub(crate) has_move: bool,
-    /// The ranking for the service and version that was placed last.
-    ranking: Option<(ServiceKey, u64, Ranking)>,
+    /// The ranking for the service and version that was placed last, with [`TaskRequest::avoids_impaired`].
+    ranking: Option<(ServiceKey, u64, bool, Ranking)>,
 }
 
 #[derive(Debug, Clone)]
@@ -114,9 +114,10 @@ impl Scheduler {
         }
         self.add(state, Placed { node, service: key.clone(), spec, named: named.clone() });
         let request = TaskRequest::new(key, service, None);
-        self.ranking.take_if(|(ranked, version, _)| (&*ranked, *version) != (key, service.version));
-        if let Some((.., ranking)) = &mut self.ranking {
-            ranking.examine(inputs(state, &self.load, request), node);
+        self.ranking.take_if(|(ranked, version, ..)| (&*ranked, *version) != (key, service.version));
+        if let Some((.., avoids_impaired, ranking)) = &mut self.ranking {
+            ranking
+                .examine(inputs(state, &self.load, TaskRequest { avoids_impaired: *avoids_impaired, ..request }), node);
         }
         named
     }
@@ -225,9 +226,12 @@ impl Scheduler {
         }
         let in_place = desired.instead_of.and_then(|task| self.rank(state, desired, task.node));
         let inputs = inputs(state, &self.load, TaskRequest { instead_of: None, ..desired });
-        self.ranking.take_if(|(key, version, _)| (&*key, *version) != (desired.key, desired.version));
-        let (.., ranking) =
-            self.ranking.get_or_insert_with(|| (desired.key.clone(), desired.version, Ranking::new(inputs)));
+        self.ranking.take_if(|(key, version, avoids, _)| {
+            (&*key, *version, *avoids) != (desired.key, desired.version, desired.avoids_impaired)
+        });
+        let (.., ranking) = self.ranking.get_or_insert_with(|| {
+            (desired.key.clone(), desired.version, desired.avoids_impaired, Ranking::new(inputs))
+        });
         ranking.best(inputs).map(|(_, rank)| rank).into_iter().chain(in_place).min().map(|rank| rank.node)
     }
 
