@@ -75,6 +75,15 @@ pub struct HeartbeatRequest {
     pub life: Option<Life>,
 }
 
+/// The query of a heartbeat. Earlier releases ignore it, whereas they would reject a field of the body.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+pub struct HeartbeatQuery {
+    /// The node may have names of images that it has not registered with the cluster yet.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub images_pending: Option<bool>,
+}
+
 /// The response to a heartbeat.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]

@@ -221,19 +221,27 @@ impl Loaded {
         let follow = async move {
             loop {
                 let fresh = registrar.pending();
-                match self.register(fresh.clone(), None).await {
+                let session = self.sharing.session();
+                let reconnected = || OptionFuture::from(session.as_ref().map(|session| session.reconnected()));
+                let set_pending =
+                    |is_pending| session.iter().for_each(|session| session.set_images_pending(is_pending));
+                set_pending(true);
+                let registered = tokio::select! {
+                    registered = self.register(fresh.clone(), None) => registered,
+                    // The request may be waiting for a leader that is gone.
+                    Some(()) = reconnected() => continue,
+                };
+                match registered {
                     Ok(()) => {
+                        set_pending(false);
                         registrar.confirm(&fresh);
                         registrar.added().await;
                     }
                     Err(error) => {
                         tracing::debug!(error, "this host's images are not registered with the cluster yet");
-                        // Until the next attempt, a deploy finds the earlier image of a name.
-                        let session = self.sharing.session();
-                        let reconnected = OptionFuture::from(session.as_ref().map(|session| session.reconnected()));
                         tokio::select! {
                             () = registrar.added() => {}
-                            Some(()) = reconnected => {}
+                            Some(()) = reconnected() => {}
                             () = tokio::time::sleep(RETRY) => {}
                         }
                     }

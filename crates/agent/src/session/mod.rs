@@ -3,7 +3,6 @@
 //! The loops share the current leader's address. They make no decisions about tasks: they store assignments in the
 //! ledger and send the latest report.
 
-mod leader;
 mod pairings;
 mod shutdown;
 mod standby_heartbeats;
@@ -20,21 +19,21 @@ use stack_api::ingress::{IngressRequest, IngressResponse};
 use stack_api::routes;
 use stack_api::session::{
     AllNetworksQuery, AssignmentQuery, AssignmentResponse, CopiesNews, CopiesRequest, CopiesResponse, GuestsRequest,
-    GuestsResponse, HeartbeatRequest, HeartbeatResponse, ImagesAnswer, ImagesQuestion, ImagesRequest, LeavingRequest,
-    Life, NetworksRequest, NetworksResponse, RegisterRequest, RegisterResponse, RegistryAnswer, RegistryQuestion,
-    RegistryRequest, RoleRequest, RoleResponse, Seat,
+    GuestsResponse, HeartbeatQuery, HeartbeatRequest, HeartbeatResponse, ImagesAnswer, ImagesQuestion, ImagesRequest,
+    LeavingRequest, Life, NetworksRequest, NetworksResponse, RegisterRequest, RegisterResponse, RegistryAnswer,
+    RegistryQuestion, RegistryRequest, RoleRequest, RoleResponse, Seat,
 };
 use stack_api::views::NetworkView;
 use stack_api::{ClientError, ErrorCode};
 use stack_faults::Backoff;
+pub use stack_leader_client::Connect;
+use stack_leader_client::{HEARTBEAT_TIMEOUT, Leader, WATCH_TIMEOUT};
 use stack_model::access::AccessDocument;
 use stack_model::ingress::IngressDocument;
 use stack_model::{Digest, HostState, NodeDescription, NodeId, Report};
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
-pub use self::leader::Connect;
-use self::leader::{Leader, WATCH_TIMEOUT};
 pub use self::shutdown::HANDOVER_TIMEOUT;
 use self::shutdown::Shutdown;
 use self::standby_heartbeats::delay_of;
@@ -58,8 +57,6 @@ const MAX_REJECTED_BACKOFF: Duration = Duration::from_secs(60);
 /// How long to omit the daemon's incarnation from requests after contacting a leader on an older release.
 const OLDER_LEADER: Duration = Duration::from_secs(60);
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
-/// If the leader takes longer than this, another controller is tried.
-const HEARTBEAT_TIMEOUT: Duration = Duration::from_millis(1200);
 /// How often a host that states a capacity registers again. The leader drops the capacity until all controllers are upgraded.
 const CAPACITY_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -131,6 +128,8 @@ pub struct Session {
     known_since: OnceLock<Instant>,
     /// Whether a leader with a quorum has answered the last heartbeat.
     has_leader: watch::Sender<bool>,
+    /// Whether this host may have names of images that the cluster lacks.
+    images_pending: watch::Sender<bool>,
     /// When a leader of an older version was last seen.
     older_leader: Mutex<Option<Instant>>,
     /// The node's controller role, as of the last heartbeat.
@@ -157,7 +156,9 @@ impl Session {
         metrics: AgentMetrics,
         standalone: StandaloneContainers,
     ) -> Self {
-        let leader = Leader::new(config.controllers.clone(), Arc::clone(&config.connect), metrics.clone());
+        let counter = metrics.clone();
+        let on_failure = Arc::new(move |_, _: &_| counter.failed_call());
+        let leader = Leader::new(config.controllers.clone(), Arc::clone(&config.connect), on_failure);
         Self {
             config,
             leader,
@@ -173,6 +174,7 @@ impl Session {
             admitted: watch::Sender::new(true),
             known_since: OnceLock::new(),
             has_leader: watch::Sender::new(false),
+            images_pending: watch::Sender::new(true),
             older_leader: Mutex::default(),
             seat: watch::Sender::new(None),
             shutdown: watch::Sender::new(Shutdown::No),
@@ -191,6 +193,15 @@ impl Session {
         // The sender lives as long as the session.
         let _ = has_leader.changed().await;
         let _ = has_leader.wait_for(|has_leader| *has_leader).await;
+    }
+
+    /// While this is set, deploys wait for the names of this host's images.
+    pub(crate) fn set_images_pending(&self, is_pending: bool) {
+        self.images_pending.send_replace(is_pending);
+    }
+
+    fn heartbeat_query(&self) -> HeartbeatQuery {
+        HeartbeatQuery { images_pending: self.images_pending.borrow().then_some(true) }
     }
 
     pub(crate) fn clone_address(&self) -> Option<SocketAddr> {
@@ -354,13 +365,17 @@ impl Session {
         interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut failures = 0;
         let mut backoff = Backoff::new(INITIAL_BACKOFF, every);
+        let (mut images_pending, mut deploys_wait) = (self.images_pending.subscribe(), false);
         loop {
-            interval.tick().await;
+            tokio::select! {
+                _ = interval.tick() => {}
+                _ = images_pending.wait_for(|is_pending| !is_pending), if deploys_wait => {}
+            }
+            let query = self.heartbeat_query();
+            deploys_wait = query.images_pending.is_some();
             let request = HeartbeatRequest { node: self.config.node, life: self.incarnation() };
-            let answer: Result<HeartbeatResponse, _> = self
-                .leader
-                .call(routes::NODE_HEARTBEAT, None::<&()>, Some(&request), self.leader.heartbeat_timeout())
-                .await;
+            let answer: Result<HeartbeatResponse, _> =
+                self.leader.call(routes::NODE_HEARTBEAT, Some(&query), Some(&request), HEARTBEAT_TIMEOUT).await;
             let has_leader = answer.as_ref().is_ok_and(|response| !response.lacks_quorum);
             self.has_leader.send_if_modified(|before| std::mem::replace(before, has_leader) != has_leader);
             match answer {
@@ -373,7 +388,7 @@ impl Session {
                         interval.reset_after(every + delay);
                     }
                     self.note_heartbeat(every, delay);
-                    self.leader.set_heartbeat_delay(delay);
+                    self.leader.note_heartbeat(delay);
                     failures = 0;
                     backoff.reset();
                     self.keys.acknowledge(response.keys_in_force);

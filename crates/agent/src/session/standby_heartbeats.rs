@@ -71,15 +71,18 @@ impl Session {
     async fn send_while_overdue(&self) {
         let mut connection = None;
         loop {
-            let accepted = self.accepted.lock().filter(|_| *self.admitted.borrow());
+            // In a large cluster, their handshakes would overload a leader that is merely slow. Its probes find all hosts but those behind NAT.
+            let is_needed = |last: &Accepted| last.delay.is_zero() || self.config.description.borrow().behind_nat;
+            let accepted = self.accepted.lock().filter(|_| *self.admitted.borrow()).filter(is_needed);
             let due = |accepted: &Accepted| accepted.at + accepted.delay + accepted.interval * OVERDUE;
             let next = match accepted.filter(|accepted| due(accepted).elapsed() < MAX_DURATION) {
                 Some(accepted) if due(&accepted) <= Instant::now() => {
                     let leader = connection.get_or_insert_with(|| self.leader.separate(accepted.leader));
                     let request = HeartbeatRequest { node: self.config.node, life: self.incarnation() };
                     let started = Instant::now();
-                    let response: Result<HeartbeatResponse, _> =
-                        leader.call(routes::NODE_HEARTBEAT, None::<&()>, Some(&request), HEARTBEAT_TIMEOUT).await;
+                    let response: Result<HeartbeatResponse, _> = leader
+                        .call(routes::NODE_HEARTBEAT, Some(&self.heartbeat_query()), Some(&request), HEARTBEAT_TIMEOUT)
+                        .await;
                     let retry = RETRY.max((accepted.interval + accepted.delay) / 2);
                     started + response.map_or(retry, |response| accepted.interval + delay_of(&response))
                 }

@@ -50,8 +50,9 @@ use crate::releases::{
 };
 use crate::session::{
     AllNetworksQuery, AssignmentQuery, AssignmentResponse, BlobQuery, CopiesRequest, CopiesResponse, GuestsRequest,
-    GuestsResponse, HeartbeatRequest, HeartbeatResponse, ImagesAnswer, ImagesRequest, LeavingRequest, NetworksRequest,
-    NetworksResponse, RegisterRequest, RegisterResponse, RegistryAnswer, RegistryRequest, RoleRequest, RoleResponse,
+    GuestsResponse, HeartbeatQuery, HeartbeatRequest, HeartbeatResponse, ImagesAnswer, ImagesRequest, LeavingRequest,
+    NetworksRequest, NetworksResponse, RegisterRequest, RegisterResponse, RegistryAnswer, RegistryRequest, RoleRequest,
+    RoleResponse,
 };
 use crate::shipping::{HostMountPreview, HostMountRequest, MountPreview, MountRequest};
 use crate::standby::{
@@ -298,7 +299,7 @@ routes! {
         NODE_REGISTER = "POST" "/v1/node/register" Node RegisterRequest => RegisterResponse, "Register a node";
         NODE_ROLE = "POST" "/v1/node/role" Node RoleRequest => RoleResponse, "Issue the certificate for a node's new role";
         NODE_LEAVE = "POST" "/v1/node/leave" Node LeavingRequest => RemovedNodeView, "Remove the calling node from the cluster";
-        NODE_HEARTBEAT = "POST" "/v1/node/heartbeat" Node HeartbeatRequest => HeartbeatResponse, "Node heartbeat";
+        NODE_HEARTBEAT = "POST" "/v1/node/heartbeat" ?HeartbeatQuery Node HeartbeatRequest => HeartbeatResponse, "Node heartbeat";
         NODE_PAIRINGS = "POST" "/v1/node/pairings" Node RenewRequest => RenewResponse, "Report the pairings of a node's volumes, and renew their leases";
         NODE_ASSIGNMENT = "GET" "/v1/node/assignment" ?AssignmentQuery Node none => AssignmentResponse, "Long-poll for a node's assignment";
         NODE_NETWORKS = "POST" "/v1/node/networks" Node NetworksRequest => NetworksResponse, "Long-poll for the member lists of a node's networks";

@@ -6,38 +6,33 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::json;
-use stack_api::Client;
 use stack_api::access::{AccessRequest, AccessResponse};
 use stack_api::client::Identity;
 use stack_api::ingress::{IngressRequest, IngressResponse};
 use stack_api::routes::{self, Route};
 use stack_api::session::{
     AssignmentQuery, AssignmentResponse, CopiesRequest, CopiesResponse, GuestsRequest, HeartbeatRequest,
-    HeartbeatResponse, NetworksRequest, NetworksResponse, stretched,
+    HeartbeatResponse, NetworksRequest, NetworksResponse,
 };
 use stack_api::views::Written;
+use stack_api::{Client, ClientError};
+use stack_faults::Backoff;
+use stack_leader_client::{HEARTBEAT_TIMEOUT, Leader, WATCH_TIMEOUT};
 use stack_model::{DesiredState, NodeId, Phase, Report, TaskStatus};
 use stack_store::now;
 use tokio::sync::watch;
 
 // The values of the real agent.
-const POLL_TIMEOUT: Duration = Duration::from_secs(40);
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
-const HEARTBEAT_TIMEOUT: Duration = Duration::from_millis(1200);
-const MAX_BACKOFF: Duration = Duration::from_secs(2);
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(2));
 const REPORT_INTERVAL: Duration = Duration::from_secs(15);
 
 pub struct Agent {
     node: NodeId,
-    identity: Identity,
-    controllers: [SocketAddr; 3],
-    /// The presumed leader, after the number of earlier ones.
-    leader: Mutex<(usize, Client)>,
-    heartbeat_delay: Mutex<Duration>,
+    leader: Leader,
     report: watch::Sender<Option<Report>>,
     /// The number of running tasks that the leader has acknowledged.
     running: Arc<AtomicUsize>,
@@ -45,9 +40,13 @@ pub struct Agent {
 
 impl Agent {
     pub fn new(node: NodeId, identity: Identity, controllers: [SocketAddr; 3], running: Arc<AtomicUsize>) -> Self {
-        let leader = Mutex::new((0, Client::for_session(controllers[0], &identity).unwrap()));
-        let (heartbeat_delay, report) = Default::default();
-        Self { node, identity, controllers, leader, heartbeat_delay, report, running }
+        let connect = Arc::new(move |address| Client::for_session(address, &identity));
+        let on_failure = Arc::new(move |route: Route, error: &ClientError| {
+            assert!(error.is_transient(), "{}: {error}", route.name);
+            tracing::debug!(%node, route = route.name, %error, "a request has failed");
+        });
+        let leader = Leader::new(controllers.into(), connect, on_failure);
+        Self { node, leader, report: watch::Sender::default(), running }
     }
 
     pub async fn run(self, heartbeat: Duration) {
@@ -64,48 +63,39 @@ impl Agent {
         );
     }
 
-    fn stretched(&self, interval: Duration) -> Duration {
-        stretched(interval, *self.heartbeat_delay.lock())
-    }
-
-    /// Retries until a leader responds. As the real agent, it has one connection, which any failure replaces.
-    async fn call<Q: Serialize + Sync, B: Serialize + Sync, A: DeserializeOwned>(
+    /// Repeats a long poll until a leader responds.
+    async fn poll<Q: Serialize + Sync, B: Serialize + Sync, A: DeserializeOwned>(
         &self,
         route: Route,
-        (query, body): (Option<&Q>, Option<&B>),
-        timeout: Duration,
+        query: Option<&Q>,
+        body: Option<&B>,
     ) -> A {
-        let mut backoff = Duration::from_millis(50);
+        let mut backoff = BACKOFF;
         loop {
-            let (serial, client) = self.leader.lock().clone();
-            let error = match client.call(route, &[], query, body, timeout).await {
+            match self.leader.poll(route, query, body).await {
                 Ok(response) => return response,
-                Err(error) => error,
-            };
-            assert!(error.is_transient(), "{}: {error}", route.name);
-            let redirect: Option<SocketAddr> = error.refused().and_then(|body| body.leader.as_deref()?.parse().ok());
-            if self.leader.lock().0 == serial {
-                let next = redirect.unwrap_or(self.controllers[(serial + 1) % self.controllers.len()]);
-                *self.leader.lock() = (serial + 1, Client::for_session(next, &self.identity).unwrap());
-            }
-            if redirect.is_none() {
-                tokio::time::sleep(backoff.mul_f64(0.5 + rand::random::<f64>() / 2.0)).await;
-                backoff = (backoff * 2).min(MAX_BACKOFF);
+                Err(_) => self.leader.back_off(backoff.next_delay()).await,
             }
         }
     }
 
+    /// Repeats a request until a leader responds.
     async fn post<B: Serialize + Sync, A: DeserializeOwned>(&self, route: Route, body: &B, timeout: Duration) -> A {
-        self.call(route, (None::<&()>, Some(body)), timeout).await
+        let mut backoff = BACKOFF;
+        loop {
+            match self.leader.call(route, None::<&()>, Some(body), timeout).await {
+                Ok(response) => return response,
+                Err(_) => tokio::time::sleep(backoff.next_delay()).await,
+            }
+        }
     }
 
     async fn beat(&self, every: Duration) {
         let request = HeartbeatRequest { node: self.node, life: None };
         loop {
-            let timeout = HEARTBEAT_TIMEOUT + *self.heartbeat_delay.lock() / 2;
-            let response: HeartbeatResponse = self.post(routes::NODE_HEARTBEAT, &request, timeout).await;
+            let response: HeartbeatResponse = self.post(routes::NODE_HEARTBEAT, &request, HEARTBEAT_TIMEOUT).await;
             let delay = Duration::from_millis(response.delay_milliseconds);
-            *self.heartbeat_delay.lock() = delay;
+            self.leader.note_heartbeat(delay);
             tokio::time::sleep(every + delay).await;
         }
     }
@@ -118,7 +108,7 @@ impl Agent {
                 let _: Written = self.post(routes::NODE_REPORT, &report, CALL_TIMEOUT).await;
                 self.running.store(report.tasks.values().filter(|status| status.ready).count(), Ordering::Relaxed);
             }
-            let _ = tokio::time::timeout(self.stretched(REPORT_INTERVAL), reports.changed()).await;
+            let _ = tokio::time::timeout(self.leader.stretched(REPORT_INTERVAL), reports.changed()).await;
         }
     }
 
@@ -126,14 +116,14 @@ impl Agent {
         let request = GuestsRequest { node: self.node, life: 1, sequence: 0, guests: BTreeMap::new() };
         loop {
             let _: IgnoredAny = self.post(routes::NODE_GUESTS, &request, CALL_TIMEOUT).await;
-            tokio::time::sleep(self.stretched(REPORT_INTERVAL)).await;
+            tokio::time::sleep(self.leader.stretched(REPORT_INTERVAL)).await;
         }
     }
 
     async fn resources(&self) {
         loop {
             let _: IgnoredAny =
-                self.post(routes::NODE_RESOURCES, &json!({"node": self.node, "oom_kills": []}), POLL_TIMEOUT).await;
+                self.post(routes::NODE_RESOURCES, &json!({"node": self.node, "oom_kills": []}), WATCH_TIMEOUT).await;
             tokio::time::sleep(REPORT_INTERVAL).await;
         }
     }
@@ -141,8 +131,7 @@ impl Agent {
     async fn assignments(&self) {
         let (mut query, since) = (AssignmentQuery { node: self.node, after: 0 }, now());
         loop {
-            let response: AssignmentResponse =
-                self.call(routes::NODE_ASSIGNMENT, (Some(&query), None::<&()>), self.stretched(POLL_TIMEOUT)).await;
+            let response: AssignmentResponse = self.poll(routes::NODE_ASSIGNMENT, Some(&query), None::<&()>).await;
             let Some(assignment) = response.assignment else { continue };
             query.after = assignment.generation;
             let status = |desired| {
@@ -162,8 +151,7 @@ impl Agent {
     async fn networks(&self) {
         let mut request = NetworksRequest { node: self.node, known: BTreeMap::new(), applied: 0 };
         loop {
-            let response: NetworksResponse =
-                self.post(routes::NODE_NETWORKS, &request, self.stretched(POLL_TIMEOUT)).await;
+            let response: NetworksResponse = self.poll(routes::NODE_NETWORKS, None::<&()>, Some(&request)).await;
             if let Some(update) = response.news {
                 (request.known, request.applied) = (update.networks, update.revision);
             }
@@ -173,7 +161,7 @@ impl Agent {
     async fn access(&self) {
         let mut request = AccessRequest { node: self.node, generation: None, controllers: BTreeSet::new() };
         loop {
-            let response: AccessResponse = self.post(routes::NODE_ACCESS, &request, self.stretched(POLL_TIMEOUT)).await;
+            let response: AccessResponse = self.poll(routes::NODE_ACCESS, None::<&()>, Some(&request)).await;
             if let Some(document) = response.document {
                 (request.generation, request.controllers) = (Some(document.generation), document.controllers);
             }
@@ -183,7 +171,7 @@ impl Agent {
     async fn copies(&self) {
         let mut request = CopiesRequest { node: self.node, known: 0, present: BTreeSet::new() };
         loop {
-            let response: CopiesResponse = self.post(routes::NODE_COPIES, &request, self.stretched(POLL_TIMEOUT)).await;
+            let response: CopiesResponse = self.poll(routes::NODE_COPIES, None::<&()>, Some(&request)).await;
             request.known = response.news.map_or(request.known, |update| update.generation);
         }
     }
@@ -191,8 +179,7 @@ impl Agent {
     async fn ingress(&self) {
         let mut request = IngressRequest { node: self.node, known: 0 };
         loop {
-            let response: IngressResponse =
-                self.post(routes::NODE_INGRESS, &request, self.stretched(POLL_TIMEOUT)).await;
+            let response: IngressResponse = self.poll(routes::NODE_INGRESS, None::<&()>, Some(&request)).await;
             request.known = response.document.map_or(request.known, |document| document.generation);
         }
     }

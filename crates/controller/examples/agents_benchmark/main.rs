@@ -1,7 +1,7 @@
 //! Measures three controllers with simulated agents on loopback: `cargo run --release --example agents_benchmark [AGENTS]...`.
 //!
 //! The controllers are real, with their logs in the temporary directory and mutual TLS. Each agent gets 10 tasks, from services of 20
-//! replicas on a network each. The settings are the defaults.
+//! replicas on a network each. The settings are the defaults. `STACK_LOG` enables logs, as for `stackd`.
 //!
 //! With the argument `serve` it measures nothing: it runs 1,000 services with 5,000 tasks for the benchmark of the console, prints an
 //! access token, and waits for the end of its input.
@@ -147,6 +147,7 @@ impl Cluster {
             if running == tasks {
                 return started.elapsed();
             }
+            tracing::debug!(running, tasks, "waiting for tasks");
             assert!(started.elapsed() < TIMEOUT, "{running} of {tasks} tasks are running");
             tokio::time::sleep((started.elapsed() / 100).max(Duration::from_millis(2))).await;
         }
@@ -226,6 +227,8 @@ async fn serve() {
 
 #[tokio::main]
 async fn main() {
+    let filter = tracing_subscriber::EnvFilter::from_env("STACK_LOG");
+    tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).init();
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     if let Some(("controller", rest)) = arguments.split_first().map(|(first, rest)| (first.as_str(), rest)) {
         return controller::serve(rest.try_into().unwrap()).await;

@@ -142,6 +142,8 @@ impl Debounce {
 
 pub(super) struct Evaluation {
     suspects: watch::Receiver<BTreeMap<NodeId, Suspicion>>,
+    /// A large cluster collects changes of them for this long, because each observation visits all nodes.
+    hold: Duration,
     evaluator: Evaluator,
     silent: Debounce,
     without_vote: Debounce,
@@ -156,6 +158,7 @@ impl Evaluation {
         control.inner.last_heard.lock().clear();
         Self {
             suspects: control.inner.suspects.subscribe(),
+            hold: Duration::ZERO,
             evaluator: Evaluator::default(),
             silent: Debounce::default(),
             without_vote: Debounce::default(),
@@ -214,6 +217,7 @@ impl Step for Evaluation {
         if !state.controllers_support(PROTOCOL_0_3) {
             return Ok(Next::after(EVALUATION_INTERVAL));
         }
+        self.hold = (control.heartbeat_delay().to_duration() / 4).min(EVALUATION_INTERVAL);
         let observations = self.observe(control, &state);
         if observations != state.alerts.observations {
             store.propose(&Command::ChangeAlerts { change: AlertChange::Observe(observations) }).await?;
@@ -241,6 +245,9 @@ impl Step for Evaluation {
     async fn job_ended(&mut self) {
         // The sender lives as long as the steps.
         let _ = self.suspects.changed().await;
+        if !self.hold.is_zero() {
+            tokio::time::sleep(self.hold).await;
+        }
     }
 }
 

@@ -8,6 +8,7 @@ pub(crate) mod driver;
 mod event_files;
 pub(crate) mod events;
 mod failover;
+pub(crate) mod image_names;
 pub mod incarnations;
 mod jobs;
 mod members;
@@ -18,6 +19,7 @@ pub(crate) mod probes;
 pub(crate) mod proxies;
 pub mod sources;
 mod standby;
+pub(crate) mod turns;
 mod upgrade;
 pub(crate) mod wakeups;
 
@@ -70,6 +72,7 @@ struct Inner {
     resignations: Mutex<Vec<Instant>>,
     /// The incarnation that represents each node.
     incarnations: Mutex<Incarnations>,
+    image_names: image_names::ImageNames,
     /// The leases that this controller has granted.
     arbiter: Mutex<stack_leader::failover::Arbiter>,
     /// A host has reported a change of its pairings.
@@ -83,6 +86,7 @@ struct Inner {
     /// Recent events. Every controller records them, not only the leader.
     recent: Arc<Recent>,
     wakeups: Wakeups,
+    turns: turns::Turns,
     step_names: OnceLock<Vec<&'static str>>,
     health: Mutex<BTreeMap<&'static str, Health>>,
     /// The origin of the steps' monotonic clock.
@@ -114,6 +118,7 @@ impl Control {
             suspects: watch::Sender::default(),
             resignations: Mutex::default(),
             incarnations,
+            image_names: image_names::ImageNames::default(),
             arbiter: Mutex::default(),
             pairings_changed: tokio::sync::Notify::new(),
             full_disks: Mutex::default(),
@@ -122,6 +127,7 @@ impl Control {
             resources: Mutex::default(),
             recent: Arc::new(Recent::open(directory.join(EVENTS_DIRECTORY))),
             wakeups: Wakeups::default(),
+            turns: turns::Turns::default(),
             step_names: OnceLock::new(),
             health: Mutex::default(),
             started: Instant::now(),
@@ -158,6 +164,10 @@ impl Control {
         &self.inner.wakeups
     }
 
+    pub(crate) fn turns(&self) -> &turns::Turns {
+        &self.inner.turns
+    }
+
     /// Records a node's heartbeat. Only counts while this controller is the leader.
     pub fn heard(&self, node: NodeId) {
         self.inner.metrics.heartbeats.inc();
@@ -173,7 +183,7 @@ impl Control {
 
     /// The delay of a node's next heartbeat.
     pub(crate) fn next_heartbeat_delay(&self) -> Milliseconds {
-        let now = stack_model::Timestamp(0) + Milliseconds::from(self.inner.started.elapsed());
+        let now = self.now().monotonic;
         stack_leader::liveness::batched(self.heartbeat_delay(), self.inner.store.tuning().node_heartbeat.into(), now)
     }
 
@@ -205,6 +215,9 @@ impl Control {
         loop {
             let leads = self.inner.store.is_leader();
             self.inner.wakeups.wake_all();
+            if !leads {
+                self.inner.image_names.clear();
+            }
             // Dropping the set at the end of the iteration aborts all leader-only tasks.
             let _tasks = leads.then(|| {
                 tracing::info!("this controller is the leader");

@@ -85,6 +85,10 @@ impl Control {
     async fn acknowledges(&self, node: NodeId) -> bool {
         let (started, sockets) = (Instant::now(), self.inner.sockets.lock().get(&node).cloned().unwrap_or_default());
         let open = || sockets.iter().filter_map(Weak::upgrade);
+        // Keepalives wait for an idle second, and the other probes of many such hosts would load a leader that is behind already.
+        if open().any(|socket| tcp::silence(&socket).is_ok_and(|silence| silence < WITNESS_DELAY)) {
+            return true;
+        }
         if open().filter(|socket| tcp::start_keepalives(socket).is_ok()).count() == 0 {
             return false;
         }

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use axum::Json;
 use axum::body::Bytes;
 use axum::extract::State;
-use stack_model::NodeId;
 use stack_model::event::Event;
+use stack_model::{Milliseconds, NodeId};
 use stack_store::{Forwarded, ReadIndex, Store};
 
 use crate::service::{Failure, ServiceLayer};
@@ -35,4 +35,11 @@ pub(super) async fn silent_nodes(
     Json(nodes): Json<BTreeSet<NodeId>>,
 ) -> Json<BTreeSet<NodeId>> {
     Json(service.control().silent_among(nodes).await)
+}
+
+pub(super) async fn image_names(
+    State(service): State<ServiceLayer>,
+    Json(timeout): Json<Milliseconds>,
+) -> Json<Option<BTreeSet<NodeId>>> {
+    Json(service.control().await_image_names(timeout.to_duration()).await)
 }

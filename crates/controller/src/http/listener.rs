@@ -3,7 +3,7 @@
 use std::io;
 use std::net::SocketAddr;
 use std::os::fd::AsFd as _;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use axum::Router;
@@ -15,18 +15,25 @@ use hyper_util::server::conn::auto;
 use hyper_util::service::TowerToHyperService;
 use rustls_pki_types::CertificateDer;
 use stack_api::client::{CONNECTION_WINDOW, STREAM_WINDOW};
+use stack_api::routes::CONTROLLER_SERVER_NAME;
 use stack_identity::empty_chunks::WithoutEmptyChunks;
 use stack_identity::{Credentials, CredentialsError, Peer, PeerCertificate, Trust, link};
 use stack_model::NodeId;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream, UnixListener};
-use tokio::sync::{Semaphore, watch};
-use tokio_rustls::TlsAcceptor;
+use tokio::runtime::Handle;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+use tokio::time::Instant;
+use tokio_rustls::rustls::ServerConfig;
+use tokio_rustls::rustls::server::Acceptor;
+use tokio_rustls::server::TlsStream;
+use tokio_rustls::{LazyConfigAcceptor, StartHandshake};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tower::util::{MapRequest, MapResponse};
 
 use super::connection::Connection;
+use super::crowd::{self, Crowd};
 use super::{guard, relay};
 
 /// The TLS handshake timeout.
@@ -40,6 +47,10 @@ const MAX_ANONYMOUS: usize = 64;
 const ANONYMOUS_LIFETIME: Duration = Duration::from_secs(60);
 /// The maximum number of concurrent HTTP/2 streams on one connection.
 const MAX_STREAMS: u32 = 1024;
+/// The silence after which a connection gets an HTTP/2 ping. It is closed if the response takes twice as long.
+const KEEP_ALIVE: Duration = Duration::from_secs(5);
+/// Longer than the heartbeat interval of 10,000 nodes.
+const CROWD_KEEP_ALIVE: Duration = Duration::from_secs(25);
 /// The grace period for open connections when the listener shuts down.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(2);
 
@@ -71,8 +82,8 @@ const fn is_stranger(peer: &Peer) -> bool {
 async fn serve_connection<I>(
     stream: I,
     router: Router,
-    peer: Peer,
-    connection: Option<Connection>,
+    (peer, connection): (Peer, Option<Connection>),
+    keep_alive: Duration,
     stop: CancellationToken,
 ) where
     I: AsyncRead + AsyncWrite + Unpin + Send + 'static,
@@ -81,8 +92,8 @@ async fn serve_connection<I>(
     builder
         .http2()
         .timer(hyper_util::rt::TokioTimer::new())
-        .keep_alive_interval(Some(Duration::from_secs(5)))
-        .keep_alive_timeout(Duration::from_secs(10))
+        .keep_alive_interval(Some(keep_alive))
+        .keep_alive_timeout(2 * keep_alive)
         .max_concurrent_streams(MAX_STREAMS);
     if is_stranger(&peer) {
         builder.http2().adaptive_window(true);
@@ -133,8 +144,7 @@ pub async fn serve_tls(
 }
 
 /// Takes a [link](stack_identity::link) from the node with this certificate.
-pub type LinkHandler =
-    Arc<dyn Fn(NodeId, tokio_rustls::server::TlsStream<TcpStream>) -> BoxFuture<'static, ()> + Send + Sync>;
+pub type LinkHandler = Arc<dyn Fn(NodeId, TlsStream<TcpStream>) -> BoxFuture<'static, ()> + Send + Sync>;
 
 /// [`serve_tls`], where other hosts may also open links.
 ///
@@ -149,62 +159,25 @@ pub async fn serve_tls_and_links(
 ) -> Result<(), CredentialsError> {
     let mut config = credentials.server_config()?;
     config.alpn_protocols.extend(links.as_ref().map(|_| link::PROTOCOL.to_vec()));
-    let acceptor = TlsAcceptor::from(Arc::new(config));
-    let (router, connections) = (finished(router), TaskTracker::new());
-    let (handshakes, strangers) = (Arc::new(Semaphore::new(MAX_HANDSHAKES)), Arc::new(Semaphore::new(MAX_ANONYMOUS)));
-    while let Some((stream, address)) = accept(&stop, || listener.accept()).await {
-        let Ok(handshake) = Arc::clone(&handshakes).try_acquire_owned() else {
+    let server = Arc::new(TlsServer {
+        config: Arc::new(config),
+        router: finished(router),
+        trust: credentials.trust(),
+        links,
+        strangers: Semaphore::new(MAX_ANONYMOUS),
+        connections: TaskTracker::new(),
+        runtime: Handle::current(),
+        crowd: Crowd::default(),
+        stop,
+    });
+    let (handshakes, connections) = (Arc::new(Semaphore::new(MAX_HANDSHAKES)), &server.connections);
+    while let Some((stream, address)) = accept(&server.stop, || listener.accept()).await {
+        let Ok(permit) = Arc::clone(&handshakes).try_acquire_owned() else {
             tracing::warn!(%address, "refused: too many connections are in the TLS handshake");
             continue;
         };
-        let (acceptor, router, stop) = (acceptor.clone(), router.clone(), stop.clone());
-        let (strangers, mut trust, links) = (Arc::clone(&strangers), credentials.trust(), links.clone());
-        connections.spawn(async move {
-            let shaken = stop.run_until_cancelled(tls_handshake(stream, address, &acceptor)).await;
-            drop(handshake);
-            let Some(stream) = shaken.flatten() else { return };
-            let chain = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
-            let current = Arc::clone(&trust.borrow_and_update());
-            let (peer, certificate) = match (!chain.is_empty()).then(|| current.identify(&chain)).transpose() {
-                Ok(identified) => {
-                    identified.map_or((Peer::Anonymous, None), |(peer, certificate)| (peer, Some(certificate)))
-                }
-                Err(error) => return tracing::warn!(%address, reason = stack_api::error::full_text(&error), "refused: the certificate is not valid"),
-            };
-            if stream.get_ref().1.alpn_protocol() == Some(link::PROTOCOL) {
-                if let (Peer::Node { id, .. }, Some(links)) = (&peer, links) {
-                    stop.run_until_cancelled(links(*id, stream)).await;
-                }
-                return;
-            }
-            let (authenticated, close) = (CancellationToken::new(), stop.child_token());
-            let socket = peer.node().and_then(|_| stream.get_ref().0.as_fd().try_clone_to_owned().ok()).map(Arc::new);
-            let connection = Connection {
-                address,
-                socket: socket.as_ref().map(Arc::downgrade).unwrap_or_default(),
-                certificate: certificate.clone(),
-                trust: trust.clone(),
-                authenticated: authenticated.clone(),
-            };
-            let Ok(permit) = is_stranger(&peer).then(|| strangers.try_acquire()).transpose() else {
-                return tracing::warn!(%address, "refused: too many peers without a valid certificate are connected");
-            };
-            let limit = async {
-                if permit.is_some()
-                    && tokio::time::timeout(ANONYMOUS_LIFETIME, authenticated.cancelled()).await.is_err()
-                {
-                    return tracing::debug!(%address, "closed an unauthenticated connection after its timeout");
-                }
-                drop(permit);
-                trust_changed(trust, &chain, certificate.as_ref()).await;
-                close.cancel();
-                std::future::pending().await
-            };
-            tokio::select! {
-                () = serve_connection(stream, router, peer, Some(connection), close.clone()) => {}
-                () = limit => {}
-            }
-        });
+        let handshake = Handshake { address, deadline: Instant::now() + HANDSHAKE_TIMEOUT, _permit: permit };
+        connections.spawn(stack_spawn::boxed(Arc::clone(&server).greet(stream, handshake)));
     }
     // Stop accepting connections before waiting for the open ones.
     drop(listener);
@@ -213,11 +186,138 @@ pub async fn serve_tls_and_links(
     Ok(())
 }
 
+/// What the connections of a TLS listener share.
+struct TlsServer {
+    config: Arc<ServerConfig>,
+    router: Router,
+    trust: watch::Receiver<Arc<Trust>>,
+    links: Option<LinkHandler>,
+    strangers: Semaphore,
+    connections: TaskTracker,
+    /// That of the listener.
+    runtime: Handle,
+    crowd: Crowd,
+    stop: CancellationToken,
+}
+
+/// A connection whose TLS handshake is unfinished.
+struct Handshake {
+    address: SocketAddr,
+    deadline: Instant,
+    _permit: OwnedSemaphorePermit,
+}
+
+impl Handshake {
+    async fn step<T>(&self, stop: &CancellationToken, step: impl Future<Output = io::Result<T>>) -> Option<T> {
+        let address = self.address;
+        match stop.run_until_cancelled(tokio::time::timeout_at(self.deadline, step)).await? {
+            Ok(Ok(result)) => return Some(result),
+            Ok(Err(error)) if error.kind() == io::ErrorKind::InvalidData => {
+                tracing::warn!(%address, reason = stack_api::error::full_text(&error), "refused: the TLS handshake failed");
+            }
+            Ok(Err(error)) => tracing::debug!(%address, %error, "a TLS handshake was aborted"),
+            Err(_elapsed) => tracing::debug!(%address, "a TLS handshake timed out"),
+        }
+        None
+    }
+}
+
+impl TlsServer {
+    /// Reads the client's hello, and chooses the runtime for the rest. Controllers name a node there, so Raft never joins the crowd.
+    async fn greet(self: Arc<Self>, stream: TcpStream, handshake: Handshake) {
+        let hello = async {
+            stream.set_nodelay(true)?;
+            LazyConfigAcceptor::new(Acceptor::default(), stream).await
+        };
+        let Some(hello) = handshake.step(&self.stop, hello).await else { return };
+        let is_crowded = self.connections.len() > crowd::MAX_UNCROWDED
+            && hello.client_hello().server_name() == Some(CONTROLLER_SERVER_NAME);
+        let Some(runtime) = is_crowded.then(|| self.crowd.handle()).flatten() else {
+            return self.identify(hello, handshake, false).await;
+        };
+        let (server, StartHandshake { accepted, io, .. }) = (Arc::clone(&self), hello);
+        let Ok(stream) = io.into_std() else { return };
+        let resume = async move || {
+            if let Ok(stream) = TcpStream::from_std(stream) {
+                server.identify(StartHandshake::from_parts(accepted, stream), handshake, true).await;
+            }
+        };
+        self.connections.spawn_on(stack_spawn::boxed(crowd::admit(resume)), runtime);
+    }
+
+    async fn identify(self: Arc<Self>, hello: StartHandshake<TcpStream>, handshake: Handshake, is_crowded: bool) {
+        let (stream, address) = (hello.into_stream(Arc::clone(&self.config)), handshake.address);
+        let Some(stream) = handshake.step(&self.stop, stream).await else { return };
+        drop(handshake);
+        let chain = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
+        let mut trust = self.trust.clone();
+        let current = Arc::clone(&trust.borrow_and_update());
+        let (peer, certificate) = match (!chain.is_empty()).then(|| current.identify(&chain)).transpose() {
+            Ok(identified) => {
+                identified.map_or((Peer::Anonymous, None), |(peer, certificate)| (peer, Some(certificate)))
+            }
+            Err(error) => {
+                let reason = stack_api::error::full_text(&error);
+                return tracing::warn!(%address, reason, "refused: the certificate is not valid");
+            }
+        };
+        if stream.get_ref().1.alpn_protocol() == Some(link::PROTOCOL) {
+            if let (Peer::Node { id, .. }, Some(links)) = (&peer, &self.links) {
+                self.stop.run_until_cancelled(links(*id, stream)).await;
+            }
+            return;
+        }
+        // An operator must be able to look at an overloaded cluster.
+        let is_session = is_crowded && peer.node().is_some();
+        let runtime = if is_session { Handle::current() } else { self.runtime.clone() };
+        let authenticated = CancellationToken::new();
+        let connection = Connection { address, socket: Weak::new(), certificate, trust, authenticated };
+        let keep_alive = if is_session { CROWD_KEEP_ALIVE } else { KEEP_ALIVE };
+        let served = Arc::clone(&self).serve(stream, (peer, chain), connection, keep_alive);
+        self.connections.spawn_on(stack_spawn::boxed(served), &runtime);
+    }
+
+    async fn serve(
+        self: Arc<Self>,
+        stream: TlsStream<TcpStream>,
+        (peer, chain): (Peer, Vec<CertificateDer<'static>>),
+        mut connection: Connection,
+        keep_alive: Duration,
+    ) {
+        let Connection { address, certificate, trust, authenticated, .. } = connection.clone();
+        let socket = peer.node().and_then(|_| stream.get_ref().0.as_fd().try_clone_to_owned().ok()).map(Arc::new);
+        connection.socket = socket.as_ref().map(Arc::downgrade).unwrap_or_default();
+        let Ok(permit) = is_stranger(&peer).then(|| self.strangers.try_acquire()).transpose() else {
+            return tracing::warn!(%address, "refused: too many peers without a valid certificate are connected");
+        };
+        let close = self.stop.child_token();
+        let limit = async {
+            if permit.is_some() && tokio::time::timeout(ANONYMOUS_LIFETIME, authenticated.cancelled()).await.is_err() {
+                return tracing::debug!(%address, "closed an unauthenticated connection after its timeout");
+            }
+            drop(permit);
+            trust_changed(trust, &chain, certificate.as_ref()).await;
+            close.cancel();
+            std::future::pending().await
+        };
+        tokio::select! {
+            () = serve_connection(stream, self.router.clone(), (peer, Some(connection)), keep_alive, close.clone()) => {}
+            () = limit => {}
+        }
+    }
+}
+
 /// Serves a router on a local socket until stopped. Any process that can open the socket is trusted.
 pub async fn serve_local(listener: UnixListener, router: Router, stop: CancellationToken) {
     let (router, connections) = (finished(router), TaskTracker::new());
     while let Some((stream, _address)) = accept(&stop, || listener.accept()).await {
-        connections.spawn(serve_connection(stream, router.clone(), Peer::LocalSocket, None, stop.clone()));
+        connections.spawn(serve_connection(
+            stream,
+            router.clone(),
+            (Peer::LocalSocket, None),
+            KEEP_ALIVE,
+            stop.clone(),
+        ));
     }
     drop(listener);
     connections.close();
@@ -239,26 +339,6 @@ async fn accept<T, F: Future<Output = io::Result<T>>>(stop: &CancellationToken, 
             }
         }
     }
-}
-
-async fn tls_handshake(
-    stream: TcpStream,
-    address: SocketAddr,
-    acceptor: &TlsAcceptor,
-) -> Option<tokio_rustls::server::TlsStream<TcpStream>> {
-    if let Err(error) = stream.set_nodelay(true) {
-        tracing::debug!(%address, %error, "a connection was closed");
-        return None;
-    }
-    match tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await {
-        Ok(Ok(stream)) => return Some(stream),
-        Ok(Err(error)) if error.kind() == io::ErrorKind::InvalidData => {
-            tracing::warn!(%address, reason = stack_api::error::full_text(&error), "refused: the TLS handshake failed");
-        }
-        Ok(Err(error)) => tracing::debug!(%address, %error, "a TLS handshake was aborted"),
-        Err(_elapsed) => tracing::debug!(%address, "a TLS handshake timed out"),
-    }
-    None
 }
 
 #[cfg(test)]

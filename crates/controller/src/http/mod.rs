@@ -2,6 +2,7 @@
 //! [`crate::service`].
 
 mod connection;
+mod crowd;
 mod extract;
 pub mod guard;
 mod internal;
@@ -22,6 +23,7 @@ use stack_routing::{BodyLimit, Endpoint, post};
 
 pub use self::extract::RequestId;
 use crate::control::events::PEER_EVENTS;
+use crate::control::image_names::IMAGE_NAMES;
 use crate::control::probes::SILENT_NODES;
 use crate::service::ServiceLayer;
 
@@ -44,6 +46,7 @@ pub(crate) fn router(service: &ServiceLayer) -> Router {
         .route(stack_store::PROPOSE, post(internal::propose).layer(DefaultBodyLimit::max(stack_store::MAX_COMMAND)))
         .route(stack_store::READ_INDEX, post(internal::read_index));
     let events = Router::new().route(PEER_EVENTS, post(internal::events));
+    let events = events.route(IMAGE_NAMES, post(internal::image_names));
     let events = events.route(SILENT_NODES, post(internal::silent_nodes)).with_state(service.clone());
     let internal = guard::protect(internal.with_state(store.clone()).merge(events), INTERNAL, Some(service.clone()));
     let raft = guard::protect(store.raft_router(), RAFT, Some(service.clone()));

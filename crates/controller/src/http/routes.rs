@@ -262,7 +262,7 @@ fn sessions() -> Vec<Endpoint<()>> {
         json!(NODE_ROLE => roles::certify, OwnBody(body)),
         json!(NODE_LEAVE => nodes::leave, OwnBody(body)),
         json!(NODE_PAIRINGS => standby::renew, OwnBody(body)),
-        json!(NODE_HEARTBEAT => session::heartbeat, OwnBody(body)),
+        json!(NODE_HEARTBEAT => session::heartbeat, Query(query), OwnBody(body)),
         json!(NODE_ASSIGNMENT => session::assignment, Timeout(deadline), OwnQuery(query)),
         json!(NODE_NETWORKS => session::networks, Timeout(deadline), OwnBody(body)),
         json!(NODE_INGRESS => ingress::document, Timeout(deadline), OwnBody(body)),

@@ -11,6 +11,7 @@ use stack_planner::{Command, Secret, State};
 
 use super::session::{long_poll, only_the_leader};
 use super::{Context, Failure, cluster, secrets};
+use crate::control::turns::Urgency;
 use crate::control::wakeups::Scope;
 
 fn view(state: &State) -> CaView {
@@ -79,8 +80,10 @@ pub async fn document(
             && state.controllers_support(PROTOCOL_0_3)
     };
     Ok(AccessResponse {
-        document: long_poll(context, (node, Scope::Cluster), deadline, has_changed)
-            .await?
-            .map(|state| access::document(&state)),
+        document: long_poll(context, (node, Scope::Cluster), deadline, |state| {
+            has_changed(state).then_some(Urgency::Documents)
+        })
+        .await?
+        .map(|state| access::document(&state)),
     })
 }

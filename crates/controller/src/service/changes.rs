@@ -143,7 +143,7 @@ pub async fn update_service<E>(
         }
         let mut warnings = Vec::new();
         if let Some(forced) = stored.zip(update.service).filter(|_| force) {
-            warnings.extend(refresh_image(context, &state, forced, &mut spec, update.deadline).await);
+            warnings.extend(refresh_image(context, forced, &mut spec, update.deadline).await?);
         }
         let edit = Edit { options: update.options(&state, &spec, force), spec, service: update.service.cloned() };
         context.check(&state, &edit.clone().into_command(&state))?;
@@ -175,18 +175,19 @@ pub async fn update_service<E>(
 /// A forced update of an unchanged image follows its local tag. Returns a warning if that would repeat what a rollback has undone.
 async fn refresh_image(
     context: &Context,
-    state: &State,
     (stack, name): (&Stack, &ServiceName),
     spec: &mut StackSpec,
     deadline: Deadline,
-) -> Option<String> {
-    let deployed = &stack.spec.services.get(name)?.container.image;
-    let service = spec.services.get_mut(name).filter(|service| service.container.image == *deployed)?;
-    images::follow_local_tag(context, state, service, deadline).await;
-    (undone_image(stack, name) == Some(&service.container.image)).then(|| {
+) -> Result<Option<String>, Failure> {
+    let Some(deployed) = stack.spec.services.get(name).map(|service| &service.container.image) else { return Ok(None) };
+    let Some(service) = spec.services.get_mut(name).filter(|service| service.container.image == *deployed) else {
+        return Ok(None);
+    };
+    images::follow_local_tag(context, service, deadline).await?;
+    Ok((undone_image(stack, name) == Some(&service.container.image)).then(|| {
         service.container.image = deployed.clone();
         "the tag names the image that a rollback has undone, so the service keeps its present one".to_owned()
-    })
+    }))
 }
 
 /// The image that a service had before its present one, if a rollback has replaced it.

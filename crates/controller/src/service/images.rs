@@ -19,6 +19,7 @@ use stack_model::{Digest, Node, Readiness, Reference, RegistryCredential, StackN
 use stack_planner::access::owners;
 use stack_planner::{State, images};
 
+use super::image_names::{self, ImageNames};
 use super::signed::{self, KeptContent};
 use super::{Context, Deadline, Failure};
 
@@ -220,6 +221,7 @@ pub(super) async fn pin(
     deadline: Deadline,
 ) -> Result<Vec<ResolvedImage>, Failure> {
     let deployed = deployed(state, &spec.name);
+    let ImageNames { state, warning } = &image_names::read(context, deadline).await?;
     spec.services.values_mut().for_each(|service| bypass_mirror(state, service));
     // Mounted images use the service's pull policy.
     let keys = |service: &ServiceSpec| -> Vec<(String, PullPolicy)> {
@@ -252,7 +254,9 @@ pub(super) async fn pin(
     let existing: Vec<_> = images.iter().filter(|image| Some(&image.digest) != planned.as_ref()).cloned().collect();
     context.confirm_images(state, &spec.name, &existing).await?;
     for image in images.iter_mut().filter(|image| image.warning.is_none()) {
-        image.warning = foreign_owner(state, &spec.name, &image.reference);
+        let is_named = image.source != ImageSource::Reference && !built.contains_key(&image.reference);
+        image.warning =
+            warning.clone().filter(|_| is_named).or_else(|| foreign_owner(state, &spec.name, &image.reference));
     }
     signed::check(context, state, &existing).await?;
     Ok(images)
@@ -267,6 +271,9 @@ pub(super) async fn pin_service(
     deadline: Deadline,
 ) -> Result<(), Failure> {
     let (deployed, policy) = (deployed(state, stack), service.container.pull_policy);
+    let has_names = service.container.images().any(|image| image.digest.is_none());
+    let names = if has_names { Some(image_names::read(context, deadline).await?) } else { None };
+    let state = names.as_ref().map_or(state, |names| &names.state);
     let mut new = Vec::new();
     bypass_mirror(state, service);
     for image in service.container.images_mut().collect::<Vec<_>>() {
@@ -299,17 +306,23 @@ fn in_cluster(state: &State, reference: &str, digest: Digest) -> ResolvedImage {
 
 /// Takes the newest local image with a service's name, as `docker service update --force` does. An image from a registry keeps
 /// its digest.
-pub(super) async fn follow_local_tag(context: &Context, state: &State, service: &mut ServiceSpec, deadline: Deadline) {
+pub(super) async fn follow_local_tag(
+    context: &Context,
+    service: &mut ServiceSpec,
+    deadline: Deadline,
+) -> Result<(), Failure> {
     let image = &mut service.container.image;
     if service.container.pull_policy == PullPolicy::Always || digest_in(&image.reference).is_some() {
-        return;
+        return Ok(());
     }
+    let state = &image_names::read(context, deadline).await?.state;
     let (_, found) = ask_hosts(context, state, &image.reference, Hosts::Unrecorded, deadline).await;
     let on_hosts = match authority(PullPolicy::Missing, &found, image.digest.as_ref()) {
         Resolver::Hosts(digest) => Some(digest),
         Resolver::Registry { .. } | Resolver::Unavailable => None,
     };
     image.digest = kept(state, &image.reference).or(on_hosts).or(image.digest.take());
+    Ok(())
 }
 
 async fn resolve(
@@ -417,7 +430,7 @@ async fn in_time(
 enum Hosts {
     /// For the images that they have pulled, of which the cluster has no record.
     All,
-    /// Those of earlier releases. The others record the name of each image that is in no registry before its client gets a response.
+    /// Those of earlier releases. The others register the name of each image that is in no registry, and a deploy waits for that.
     Unrecorded,
 }
 
@@ -444,9 +457,10 @@ async fn ask_hosts(
             response.json::<ImageView>().await.ok()
         }
     };
+    let asks_all = hosts == Hosts::All || !state.controllers_support(PROTOCOL_0_4);
     let ready = state.nodes.values().filter(|node| node.readiness == Readiness::Ready);
     let mut questions: FuturesUnordered<_> =
-        ready.filter(|node| hosts == Hosts::All || !state.supports(node.id, PROTOCOL_0_4)).map(ask).collect();
+        ready.filter(|node| asks_all || node.description.protocol < PROTOCOL_0_4).map(ask).collect();
     let asked = u32::try_from(questions.len()).unwrap_or(u32::MAX);
     let mut found = Vec::new();
     while let Some(response) = questions.next().await {

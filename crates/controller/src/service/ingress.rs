@@ -23,6 +23,7 @@ use stack_planner::{Command, State};
 use super::session::{long_poll, long_poll_timeout, only_the_leader};
 use super::{Context, Failure, admission};
 use crate::control::proxies;
+use crate::control::turns::Urgency;
 use crate::control::wakeups::Scope;
 
 const MAINTENANCE_PAGE: &str = "<!doctype html>\n<meta name=\"viewport\" content=\"width=device-width\">\n<title>Maintenance</title>\n\
@@ -223,7 +224,7 @@ pub async fn document(
     only_the_leader(context)?;
     context.store.read_barrier().await?;
     let state = long_poll(context, (node, Scope::Cluster), deadline, |state| {
-        state.ingress.generation != known && !state.is_pending(node)
+        (state.ingress.generation != known && !state.is_pending(node)).then_some(Urgency::Documents)
     })
     .await?;
     // An expiry changes no generation. The host needs the substitute before its next poll has ended.

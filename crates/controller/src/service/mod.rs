@@ -36,6 +36,7 @@ mod free_names;
 pub mod history;
 mod hosts;
 mod image_access;
+mod image_names;
 pub(crate) mod image_updates;
 mod images;
 pub mod ingress;

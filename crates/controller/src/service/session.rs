@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use stack_api::session::{
-    AllNetworksQuery, AssignmentQuery, AssignmentResponse, GuestsRequest, GuestsResponse, HeartbeatRequest,
-    HeartbeatResponse, Life, NetworksNews, NetworksRequest, NetworksResponse, RegisterRequest, RegisterResponse,
-    stretched,
+    AllNetworksQuery, AssignmentQuery, AssignmentResponse, GuestsRequest, GuestsResponse, HeartbeatQuery,
+    HeartbeatRequest, HeartbeatResponse, Life, NetworksNews, NetworksRequest, NetworksResponse, RegisterRequest,
+    RegisterResponse, stretched,
 };
 use stack_api::views::{NetworkView, Written};
 use stack_api::{ErrorBody, ErrorCode};
@@ -24,12 +24,11 @@ use stack_planner::{
 };
 
 use super::{Context, Deadline, Failure, roles, views, written};
+use crate::control::turns::Urgency;
 use crate::control::wakeups::Scope;
 
 /// In a small cluster, a long poll without a change returns after this time.
 const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long a large cluster collects changes of the members of a host's networks.
-const MAX_DOCUMENT_HOLD: Duration = Duration::from_millis(500);
 
 pub(super) fn long_poll_timeout(context: &Context) -> Duration {
     stretched(LONG_POLL_TIMEOUT, context.control.heartbeat_delay().to_duration())
@@ -73,7 +72,7 @@ pub(super) fn only_the_leader(context: &Context) -> Result<(), Failure> {
     }
 }
 
-/// Waits for a state change that affects a node. Returns `None` on timeout. The caller must hold no state meanwhile: each node would
+/// Waits until `change` finds one that affects a node. Returns `None` on timeout. The caller must hold no state meanwhile: each node would
 /// keep another version of it in memory.
 ///
 /// # Errors
@@ -82,11 +81,12 @@ pub(super) async fn long_poll(
     context: &Context,
     (node, scope): (NodeId, Scope),
     Deadline(of_caller): Deadline,
-    has_changed: impl Fn(&State) -> bool,
+    change: impl Fn(&State) -> Option<Urgency>,
 ) -> Result<Option<Arc<State>>, Failure> {
     let now = tokio::time::Instant::now();
     // A node waits longer only once a heartbeat has told it the size of the cluster.
     let deadline = of_caller.unwrap_or(now + LONG_POLL_TIMEOUT).min(now + long_poll_timeout(context));
+    let mut has_turn = false;
     loop {
         // Subscribe first, so that no change is missed between the check and the wait.
         let mut wakeup = context.control.wakeups().subscribe(node, scope);
@@ -98,10 +98,17 @@ pub(super) async fn long_poll(
         if !state.nodes.contains_key(&node) {
             return Err(Failure::new(ErrorCode::Forbidden, format!("node {node} was removed from the cluster")));
         }
-        if has_changed(&state) {
+        let (urgency, delay) = (change(&state), context.control.heartbeat_delay().to_duration());
+        if urgency.is_some() && (has_turn || delay.is_zero()) {
             return Ok(Some(state));
         }
         drop(state);
+        has_turn = urgency.is_some();
+        if let Some(urgency) = urgency {
+            // At the deadline it answers out of turn, because the node would otherwise take the leader for dead.
+            let _ = tokio::time::timeout_at(deadline, context.control.turns().wait(urgency, delay)).await;
+            continue;
+        }
         if tokio::time::timeout_at(deadline, wakeup.changed()).await.is_err() {
             return only_the_leader(context).map(|()| None);
         }
@@ -124,6 +131,8 @@ pub(super) fn readable(state: &State, mut description: NodeDescription) -> NodeD
 pub async fn register(context: &Context, body: RegisterRequest) -> Result<RegisterResponse, Failure> {
     only_the_leader(context)?;
     only_one_host(context, body.node, body.life.as_ref())?;
+    // It may be a new daemon. Its first heartbeat follows at once.
+    context.control.image_names().forget(body.node);
     let state = context.store.state();
     let description = readable(&state, body.description);
     // A host with a capacity registers every minute.
@@ -140,10 +149,15 @@ pub async fn register(context: &Context, body: RegisterRequest) -> Result<Regist
     })
 }
 
-pub async fn heartbeat(context: &Context, body: HeartbeatRequest) -> Result<HeartbeatResponse, Failure> {
+pub async fn heartbeat(
+    context: &Context,
+    query: HeartbeatQuery,
+    body: HeartbeatRequest,
+) -> Result<HeartbeatResponse, Failure> {
     only_the_leader(context)?;
     let clone_address = only_one_host(context, body.node, body.life.as_ref())?;
     context.control.heard(body.node);
+    context.control.image_names().note(body.node, query.images_pending == Some(true));
     let state = context.store.state();
     let supports = |protocol| state.nodes.get(&body.node).is_some_and(|node| node.description.protocol >= protocol);
     Ok(HeartbeatResponse {
@@ -171,7 +185,8 @@ pub async fn assignment(
         let generation = state.generations.get(&query.node).copied().unwrap_or(0);
         if state.is_pending(query.node) { is_reporting(state, query.node) } else { generation > query.after }
     };
-    let Some(state) = long_poll(context, (query.node, Scope::Node), deadline, has_changed).await? else {
+    let change = |state: &State| has_changed(state).then_some(Urgency::Tasks);
+    let Some(state) = long_poll(context, (query.node, Scope::Node), deadline, change).await? else {
         return Ok(AssignmentResponse { assignment: None, reconcile: false });
     };
     let reconcile = state.is_pending(query.node);
@@ -223,19 +238,15 @@ pub async fn networks(
         let command = Command::AcknowledgeNetworks { node: body.node, revision: body.applied };
         context.propose(command).await?;
     }
-    let has_changed = |state: &State| {
-        let present = networks_of(state, body.node).map(|(name, network)| (name, &network.generation));
-        !present.eq(&body.known) && !state.is_pending(body.node)
+    let change = |state: &State| {
+        let present = || networks_of(state, body.node).map(|(name, network)| (name, &network.generation));
+        let has_changed = !present().eq(&body.known) && !state.is_pending(body.node);
+        let has_new_network = || present().any(|(name, _)| !body.known.contains_key(name));
+        has_changed.then(|| if has_new_network() { Urgency::Tasks } else { Urgency::Documents })
     };
-    let Some(mut state) = long_poll(context, (body.node, Scope::Node), deadline, has_changed).await? else {
+    let Some(state) = long_poll(context, (body.node, Scope::Node), deadline, change).await? else {
         return Ok(NetworksResponse { news: None });
     };
-    // Each task that becomes ready changes a document for all hosts of its network. No task waits for that as for a new network.
-    let hold = (context.control.heartbeat_delay().to_duration() / 10).min(MAX_DOCUMENT_HOLD);
-    if !hold.is_zero() && networks_of(&state, body.node).map(|(name, _)| name).eq(body.known.keys()) {
-        tokio::time::sleep(hold).await;
-        state = Some(context.store.state()).filter(|newer| has_changed(newer)).unwrap_or(state);
-    }
     let networks = network_generations(&state, body.node);
     let documents = networks
         .iter()

@@ -11,6 +11,7 @@ use stack_planner::{Command, images};
 
 use super::session::{long_poll, only_the_leader};
 use super::{Context, Failure};
+use crate::control::turns::Urgency;
 use crate::control::wakeups::Scope;
 
 fn runs(task: &Task, image: &Digest) -> bool {
@@ -103,8 +104,10 @@ pub async fn copies(
         context.propose(command).await?;
     }
     drop(state);
-    let Some(state) =
-        long_poll(context, (node, Scope::Cluster), deadline, |state| state.images.generation != request.known).await?
+    let Some(state) = long_poll(context, (node, Scope::Cluster), deadline, |state| {
+        (state.images.generation != request.known).then_some(Urgency::Documents)
+    })
+    .await?
     else {
         return Ok(CopiesResponse { news: None });
     };

@@ -1,13 +1,14 @@
 //! Access control for images between hosts.
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use crate::support::{CALL, Host, description, post, stack, tuning, until};
+use crate::support::{CALL, Host, description, leader, post, stack, three, tuning, until};
 use serde_json::json;
 use stack_api::session::{
-    HeartbeatRequest, HeartbeatResponse, ImagesAnswer, ImagesQuestion, ImagesRequest, KnownManifest, RegistryAnswer,
-    RegistryQuestion, RegistryRequest,
+    HeartbeatQuery, HeartbeatRequest, HeartbeatResponse, ImagesAnswer, ImagesQuestion, ImagesRequest, KnownManifest,
+    RegistryAnswer, RegistryQuestion, RegistryRequest,
 };
 use stack_api::views::DeployResponse;
 use stack_api::{Client, Endpoint, ErrorCode, routes};
@@ -16,6 +17,7 @@ use stack_identity::{JoinTarget, NodeIdentity};
 use stack_model::node::PROTOCOL;
 use stack_model::{Digest, ManifestSummary, NodeDescription, NodeId};
 use stack_planner::Command;
+use stack_store::Tuning;
 
 struct Worker {
     identity: NodeIdentity,
@@ -138,4 +140,52 @@ async fn a_deploy_asks_no_host_for_an_image_that_its_registry_has() {
         assert_eq!((deployed.is_ok(), listener.accept().is_ok()), (!asks, asks), "{policy}");
     }
     beat.abort();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_deploy_waits_for_a_name_that_a_host_gave_without_a_leader() {
+    // Neither an election nor a suspicion may end the wait.
+    let hosts = three(Tuning { node_timeout: Duration::from_secs(60), ..tuning().at_distance(8) }).await;
+    let first = leader(&hosts).await;
+    let (worker, is_pending) = (Worker::join("worker", &hosts[first]).await, AtomicBool::new(true));
+    let node = worker.identity.node;
+    let heartbeat = async || {
+        let query = HeartbeatQuery { images_pending: Some(is_pending.load(Ordering::SeqCst)) };
+        let request = HeartbeatRequest { node, life: None };
+        let _: HeartbeatResponse =
+            worker.client.call(routes::NODE_HEARTBEAT, &[], Some(&query), Some(&request), CALL).await.unwrap();
+    };
+    heartbeat().await;
+    until("a ready node", async || hosts[first].controller().store().state().is_up(node).then_some(())).await;
+    let deploy = async |host: &Host| {
+        let request = stack("shop", "team/app:1", 0);
+        post::<_, DeployResponse>(&host.local(), routes::DEPLOY, &["shop"], &request).await.unwrap().images.remove(0)
+    };
+    let warning = deploy(&hosts[first]).await.warning.unwrap();
+    assert!(warning.contains("node `worker` has not registered"), "{warning}");
+
+    // The first name hides an image of the registry, and the second one replaces the first.
+    for (number, host) in [first, (first + 1) % 3].map(|index| &hosts[index]).into_iter().enumerate() {
+        is_pending.store(true, Ordering::SeqCst);
+        heartbeat().await;
+        let text = json!({"mediaType": "application/vnd.oci.image.manifest.v1+json", "number": number}).to_string();
+        let (digest, summary) = (Digest::of(text.as_bytes()), ManifestSummary::read(None, text.as_bytes()).unwrap());
+        let register = async {
+            tokio::time::sleep(Duration::from_millis(200)).await;
+            let question = RegistryQuestion::Put {
+                repository: "docker.io/team/app".to_owned(),
+                tag: Some("1".to_owned()),
+                manifest: KnownManifest { digest: digest.clone(), summary },
+                only_new: false,
+                wait: false,
+                build: None,
+            };
+            let request = RegistryRequest { node, question };
+            let _: RegistryAnswer = post(&worker.client, routes::NODE_REGISTRY, &[], &request).await.unwrap();
+            is_pending.store(false, Ordering::SeqCst);
+            heartbeat().await;
+        };
+        let (image, ()) = tokio::join!(deploy(host), register);
+        assert_eq!((image.digest, image.warning), (digest, None));
+    }
 }

@@ -3,6 +3,7 @@
 mod calls;
 mod catching_up;
 mod cluster;
+mod crowd;
 mod images;
 mod members;
 mod recovery;
