@@ -168,6 +168,7 @@ pub async fn serve_tls_and_links(
         connections: TaskTracker::new(),
         runtime: Handle::current(),
         crowd: Crowd::default(),
+        crowd_handshakes: Arc::new(Semaphore::new(MAX_HANDSHAKES)),
         stop,
     });
     let (handshakes, connections) = (Arc::new(Semaphore::new(MAX_HANDSHAKES)), &server.connections);
@@ -176,7 +177,7 @@ pub async fn serve_tls_and_links(
             tracing::warn!(%address, "refused: too many connections are in the TLS handshake");
             continue;
         };
-        let handshake = Handshake { address, deadline: Instant::now() + HANDSHAKE_TIMEOUT, _permit: permit };
+        let handshake = Handshake { address, deadline: Instant::now() + HANDSHAKE_TIMEOUT, permit };
         connections.spawn(stack_spawn::boxed(Arc::clone(&server).greet(stream, handshake)));
     }
     // Stop accepting connections before waiting for the open ones.
@@ -197,6 +198,8 @@ struct TlsServer {
     /// That of the listener.
     runtime: Handle,
     crowd: Crowd,
+    /// A limit of their own, so that they leave room for those of Raft.
+    crowd_handshakes: Arc<Semaphore>,
     stop: CancellationToken,
 }
 
@@ -204,7 +207,7 @@ struct TlsServer {
 struct Handshake {
     address: SocketAddr,
     deadline: Instant,
-    _permit: OwnedSemaphorePermit,
+    permit: OwnedSemaphorePermit,
 }
 
 impl Handshake {
@@ -224,7 +227,7 @@ impl Handshake {
 
 impl TlsServer {
     /// Reads the client's hello, and chooses the runtime for the rest. Controllers name a node there, so Raft never joins the crowd.
-    async fn greet(self: Arc<Self>, stream: TcpStream, handshake: Handshake) {
+    async fn greet(self: Arc<Self>, stream: TcpStream, mut handshake: Handshake) {
         let hello = async {
             stream.set_nodelay(true)?;
             LazyConfigAcceptor::new(Acceptor::default(), stream).await
@@ -235,6 +238,10 @@ impl TlsServer {
         let Some(runtime) = is_crowded.then(|| self.crowd.handle()).flatten() else {
             return self.identify(hello, handshake, false).await;
         };
+        let Ok(permit) = Arc::clone(&self.crowd_handshakes).try_acquire_owned() else {
+            return tracing::debug!(address = %handshake.address, "refused: too many sessions are in the TLS handshake");
+        };
+        drop(std::mem::replace(&mut handshake.permit, permit));
         let (server, StartHandshake { accepted, io, .. }) = (Arc::clone(&self), hello);
         let Ok(stream) = io.into_std() else { return };
         let resume = async move || {
