@@ -209,7 +209,7 @@ impl Client {
     }
 
     /// Creates the client of a node's session with one controller. It sends no HTTP/2 pings, which would outnumber the heartbeats of a
-    /// large cluster, so its owner must replace it when a heartbeat fails.
+    /// large cluster, so its owner must replace it when heartbeats keep failing.
     ///
     /// # Errors
     /// Fails if the identity is invalid.

@@ -45,7 +45,11 @@ pub async fn edit(
     let edit =
         Edit { spec, service, options: ReleaseOptions { kind: ReleaseKind::Edit, force, ..ReleaseOptions::default() } };
     context.check(&state, &edit.clone().into_command(&state))?;
-    commit(context, &state, edit, deadline).await
+    let mut warnings = Vec::new();
+    let written = commit(context, &state, edit, deadline, &mut warnings).await?;
+    // The response has no field for them.
+    warnings.iter().for_each(|warning| tracing::warn!(warning, "an edit may have taken an older image"));
+    Ok(written)
 }
 
 /// A stack specification that differs from the stored one in at most one service.
@@ -64,10 +68,16 @@ impl Edit {
     }
 }
 
-async fn commit(context: &Context, state: &State, mut edit: Edit, deadline: Deadline) -> Result<Written, Failure> {
+async fn commit(
+    context: &Context,
+    state: &State,
+    mut edit: Edit,
+    deadline: Deadline,
+    warnings: &mut Vec<String>,
+) -> Result<Written, Failure> {
     let name = edit.spec.name.clone();
     if let Some(service) = edit.service.as_ref().and_then(|service| edit.spec.services.get_mut(service)) {
-        images::pin_service(context, state, &name, service, deadline).await?;
+        warnings.extend(images::pin_service(context, state, &name, service, deadline).await?);
     }
     tracing::info!(service = edit.service.as_ref().map(ServiceName::as_str), force = edit.options.force, "edit");
     let applied = context.propose(edit.into_command(state)).await?;
@@ -159,7 +169,7 @@ pub async fn update_service<E>(
         if update.is_rollback {
             warnings.extend(super::restored_routes::warnings_for_docker(&state, &edit.spec));
         }
-        let outcome = commit(context, &state, edit, update.deadline).await;
+        let outcome = commit(context, &state, edit, update.deadline, &mut warnings).await;
         let is_conflict = outcome.as_ref().is_err_and(|failure| failure.0.code == ErrorCode::Conflict);
         let revision = |state: &State| preview::revision(state, update.stack);
         if !is_conflict || update.deadline.has_passed() || revision(&*context.read().await?) == revision(&state) {
@@ -183,11 +193,12 @@ async fn refresh_image(
     let Some(service) = spec.services.get_mut(name).filter(|service| service.container.image == *deployed) else {
         return Ok(None);
     };
-    images::follow_local_tag(context, service, deadline).await?;
-    Ok((undone_image(stack, name) == Some(&service.container.image)).then(|| {
+    let late = images::follow_local_tag(context, service, deadline).await?;
+    let undone = (undone_image(stack, name) == Some(&service.container.image)).then(|| {
         service.container.image = deployed.clone();
         "the tag names the image that a rollback has undone, so the service keeps its present one".to_owned()
-    }))
+    });
+    Ok(late.or(undone))
 }
 
 /// The image that a service had before its present one, if a rollback has replaced it.

@@ -253,23 +253,25 @@ pub(super) async fn pin(
     let planned = (context.route.name == stack_api::routes::PLAN.name).then(stack_api::builds::planned_digest);
     let existing: Vec<_> = images.iter().filter(|image| Some(&image.digest) != planned.as_ref()).cloned().collect();
     context.confirm_images(state, &spec.name, &existing).await?;
-    for image in images.iter_mut().filter(|image| image.warning.is_none()) {
+    for image in &mut images {
+        let own = image.warning.take().or_else(|| foreign_owner(state, &spec.name, &image.reference));
         let is_named = image.source != ImageSource::Reference && !built.contains_key(&image.reference);
-        image.warning =
-            warning.clone().filter(|_| is_named).or_else(|| foreign_owner(state, &spec.name, &image.reference));
+        let all = own.into_iter().chain(warning.clone().filter(|_| is_named));
+        image.warning = all.reduce(|first, second| format!("{first}; {second}"));
     }
     signed::check(context, state, &existing).await?;
     Ok(images)
 }
 
 /// Resolves a service's images that have no digest yet. An already pinned image is unaffected if its tag has moved.
+/// Returns the warning of [`ImageNames`].
 pub(super) async fn pin_service(
     context: &Context,
     state: &State,
     stack: &StackName,
     service: &mut ServiceSpec,
     deadline: Deadline,
-) -> Result<(), Failure> {
+) -> Result<Option<String>, Failure> {
     let (deployed, policy) = (deployed(state, stack), service.container.pull_policy);
     let has_names = service.container.images().any(|image| image.digest.is_none());
     let names = if has_names { Some(image_names::read(context, deadline).await?) } else { None };
@@ -289,7 +291,8 @@ pub(super) async fn pin_service(
         new.push(resolved);
     }
     context.confirm_images(state, stack, &new).await?;
-    signed::check(context, state, &new).await
+    signed::check(context, state, &new).await?;
+    Ok(names.and_then(|names| names.warning))
 }
 
 /// An image that the cluster stores. Every host can fetch it.
@@ -305,24 +308,24 @@ fn in_cluster(state: &State, reference: &str, digest: Digest) -> ResolvedImage {
 }
 
 /// Takes the newest local image with a service's name, as `docker service update --force` does. An image from a registry keeps
-/// its digest.
+/// its digest. Returns the warning of [`ImageNames`].
 pub(super) async fn follow_local_tag(
     context: &Context,
     service: &mut ServiceSpec,
     deadline: Deadline,
-) -> Result<(), Failure> {
+) -> Result<Option<String>, Failure> {
     let image = &mut service.container.image;
     if service.container.pull_policy == PullPolicy::Always || digest_in(&image.reference).is_some() {
-        return Ok(());
+        return Ok(None);
     }
-    let state = &image_names::read(context, deadline).await?.state;
+    let ImageNames { state, warning } = &image_names::read(context, deadline).await?;
     let (_, found) = ask_hosts(context, state, &image.reference, Hosts::Unrecorded, deadline).await;
     let on_hosts = match authority(PullPolicy::Missing, &found, image.digest.as_ref()) {
         Resolver::Hosts(digest) => Some(digest),
         Resolver::Registry { .. } | Resolver::Unavailable => None,
     };
     image.digest = kept(state, &image.reference).or(on_hosts).or(image.digest.take());
-    Ok(())
+    Ok(warning.clone())
 }
 
 async fn resolve(

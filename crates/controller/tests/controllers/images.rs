@@ -170,8 +170,9 @@ async fn a_deploy_waits_for_a_name_that_a_host_gave_without_a_leader() {
         heartbeat().await;
         let text = json!({"mediaType": "application/vnd.oci.image.manifest.v1+json", "number": number}).to_string();
         let (digest, summary) = (Digest::of(text.as_bytes()), ManifestSummary::read(None, text.as_bytes()).unwrap());
+        let mut deploying = std::pin::pin!(deploy(host));
+        assert!(tokio::time::timeout(Duration::from_millis(200), &mut deploying).await.is_err(), "it did not wait");
         let register = async {
-            tokio::time::sleep(Duration::from_millis(200)).await;
             let question = RegistryQuestion::Put {
                 repository: "docker.io/team/app".to_owned(),
                 tag: Some("1".to_owned()),
@@ -185,7 +186,7 @@ async fn a_deploy_waits_for_a_name_that_a_host_gave_without_a_leader() {
             is_pending.store(false, Ordering::SeqCst);
             heartbeat().await;
         };
-        let (image, ()) = tokio::join!(deploy(host), register);
+        let (image, ()) = tokio::join!(deploying, register);
         assert_eq!((image.digest, image.warning), (digest, None));
     }
 }
